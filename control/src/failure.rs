@@ -83,11 +83,7 @@ impl From<Report> for Failure {
 
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Self {
-        if error.is_invalid() {
-            Self::wrong(error.to_string())
-        } else {
-            Self::failed(error.to_string())
-        }
+        if error.is_invalid() { Self::wrong(error.to_string()) } else { Self::of(error) }
     }
 }
 

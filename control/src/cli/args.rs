@@ -10,10 +10,8 @@ use perf::lab::Scenario;
 use plugins::cni::netavark::Netavark;
 
 use super::cluster::Cluster;
-use super::hosts::{PeerKeys, Remotes};
-use super::network_flags::{EndpointKeys, NetworkKeys};
-use super::objects::Object;
-use super::services::Services;
+use super::object_flags::{EndpointKeys, NetworkKeys, PeerKeys};
+use super::objects::{Object, Remotes, Services};
 use super::show::Show;
 
 /// A userspace virtual switch for containers, with one process per host.

@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use api::query;
@@ -20,6 +20,8 @@ use super::args::Capture;
 use super::output::stdout_error;
 use super::{Failure, print};
 
+/// The file name for standard output.
+const STDOUT: &str = "-";
 /// Snap length when printing one line per frame.
 const SUMMARY_SNAPLEN: u32 = 128;
 /// Upper bound on a frame's original length, which comes from untrusted input.
@@ -27,17 +29,12 @@ const MAX_FRAME_LEN: u32 = 1 << 18;
 
 /// Captures until the frame count is reached, or until Ctrl-C.
 pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
-    let to_stdout = arguments.write.as_deref() == Some(Path::new("-"));
-    if to_stdout && io::stdout().is_terminal() {
+    if arguments.write.as_deref() == Some(Path::new(STDOUT)) && io::stdout().is_terminal() {
         let advice = "refusing to write pcapng to a terminal: pipe it to a program, name a file \
                       with -w, or omit -w to print one line per frame";
         return Err(Failure::wrong(advice));
     }
-    let mut sink = match &arguments.write {
-        None => Sink::Summaries,
-        Some(_) if to_stdout => Sink::Stdout,
-        Some(path) => Sink::NewFile(path.clone()),
-    };
+    let mut sink = arguments.write.as_deref().map(|path| Sink { path, file: None });
     if let Some(path) = &arguments.keys {
         write_keys(client, path)?;
     }
@@ -45,10 +42,11 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
     let result = client.until_interrupted("/v1/capture", &query_string(arguments), |chunk| {
         blocks.add(chunk);
         while let Some(block) = blocks.next() {
-            reader.read(block, &mut sink)?;
-            sink.write(block)?;
+            reader.read(block, arguments.write.is_none())?;
+            sink.iter_mut().try_for_each(|sink| sink.write(block))?;
         }
-        sink.flush()
+        // A live reader such as Wireshark must not be delayed.
+        io::stdout().flush().map_err(|error| stdout_error(&error))
     });
     if let (Err(_), None, Some(path)) = (&result, &reader.parser, &arguments.keys) {
         // The capture was refused: remove the key file, so that a corrected command can create it.
@@ -74,43 +72,29 @@ fn query_string(arguments: &Capture) -> String {
     let (port, filter) = (query::encode(port), query::encode(&filter.join(" ")));
     let mut query = format!("port={port}&filter={filter}");
     let snaplen = snaplen.or(write.is_none().then_some(SUMMARY_SNAPLEN));
-    for (key, value) in [
-        ("count", *count),
-        ("snaplen", snaplen.map(u64::from)),
-        ("buffer", buffer.as_ref().map(|buffer| buffer.0)),
-    ] {
+    let buffer = buffer.as_ref().map(|buffer| buffer.0);
+    for (key, value) in [("count", *count), ("snaplen", snaplen.map(u64::from)), ("buffer", buffer)]
+    {
         query.extend(value.map(|value| format!("&{key}={value}")));
     }
     query
 }
 
-enum Sink {
-    Summaries,
-    Stdout,
+/// The destination of `--write`.
+struct Sink<'a> {
+    path: &'a Path,
     /// Created with the first block, so that a refused request leaves no file.
-    NewFile(PathBuf),
-    File(PathBuf, File),
+    file: Option<File>,
 }
 
-impl Sink {
+impl Sink<'_> {
     fn write(&mut self, block: &[u8]) -> Result<(), Failure> {
-        if let Self::NewFile(path) = self {
-            let file = File::create(&*path).map_err(|error| Failure::of_file(path, error))?;
-            *self = Self::File(std::mem::take(path), file);
+        if self.path == Path::new(STDOUT) {
+            return io::stdout().write_all(block).map_err(|error| stdout_error(&error));
         }
-        match self {
-            Self::Summaries | Self::NewFile(_) => Ok(()),
-            Self::Stdout => io::stdout().lock().write_all(block).map_err(|e| stdout_error(&e)),
-            Self::File(path, file) => file.write_all(block).map_err(|e| Failure::of_file(path, e)),
-        }
-    }
-
-    /// Flushes standard output, so that a live reader such as Wireshark is not delayed.
-    fn flush(&mut self) -> Result<(), Failure> {
-        match self {
-            Self::Stdout => io::stdout().lock().flush().map_err(|e| stdout_error(&e)),
-            _ => Ok(()),
-        }
+        let file = self.file.take().map_or_else(|| File::create(self.path), Ok);
+        let result = file.and_then(|file| self.file.insert(file).write_all(block));
+        result.map_err(|error| Failure::of_file(self.path, error))
     }
 }
 
@@ -155,10 +139,10 @@ struct BlockReader {
 const ENHANCED_PACKET_BLOCK: [u8; 4] = 6_u32.to_le_bytes();
 
 impl BlockReader {
-    fn read(&mut self, block: &[u8], sink: &mut Sink) -> Result<(), Failure> {
+    fn read(&mut self, block: &[u8], prints_frames: bool) -> Result<(), Failure> {
         let is_frame = block.starts_with(&ENHANCED_PACKET_BLOCK);
         self.frames += u64::from(is_frame);
-        if is_frame && !matches!(sink, Sink::Summaries) {
+        if is_frame && !prints_frames {
             return Ok(());
         }
         let Some(parser) = &mut self.parser else {
@@ -225,10 +209,8 @@ fn summary_line(frame: &EnhancedPacketBlock<'_>, port: &str) -> String {
     }
     // Pad a truncated frame to its original length, so that its headers parse.
     let mut bytes = frame.data.to_vec();
-    bytes.resize(
-        bytes.len().max(usize::try_from(frame.original_len.min(MAX_FRAME_LEN)).unwrap_or(0)),
-        0,
-    );
+    let padded_len = usize::try_from(frame.original_len.min(MAX_FRAME_LEN)).unwrap_or(0);
+    bytes.resize(bytes.len().max(padded_len), 0);
     let summary = FrameSummary { layers: pipelines::packet::parse::parse(&bytes), bytes: &bytes };
     let (time, length) = (time_of_day(frame.timestamp), frame.original_len);
     format!("{time} {port} {direction}, {length} bytes: {summary}{comments}")

@@ -1,17 +1,21 @@
 //! `heddle cluster`: cluster administration through `/v1/cluster`.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use api::show::{Align, Table, Topic};
+use base::files::write_private;
 use clap::{Subcommand, ValueEnum};
 use client::Client;
 use cluster::ipam::allocator::Pool;
+use cluster::{Backup, Recovered, Rotated};
 use config::Seed;
 use hyper::Method;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::show::print_topic;
-use super::{Failure, cluster_maintenance, print, print_json};
+use super::{Failure, print, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
@@ -101,14 +105,12 @@ pub(super) enum Role {
 }
 
 pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
-    let call = |action: &str, body: Value| {
-        client.call(Method::POST, &format!("/v1/cluster/{action}"), Some(&body))
-    };
-    let post = |action, body| call(action, body).map(drop).map_err(Failure::from);
+    let post = |action, body| call::<Value>(client, action, Some(&body)).map(drop);
     match command {
         Cluster::Init => post("init", json!({})),
         Cluster::Token { role, rotate } => {
-            let body = call("token", json!({ "role": role, "rotate": rotate }))?;
+            let body: Value =
+                call(client, "token", Some(&json!({ "role": role, "rotate": rotate })))?;
             print(body["token"].as_str().unwrap_or_default())
         }
         Cluster::Join { token, manager } => {
@@ -124,19 +126,63 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
         Cluster::Pools { set, .. } => post("pools", json!({ "pools": set })),
         Cluster::Rm { host } => post("dismiss", json!({ "host": host })),
         Cluster::RotateKeys => post("rotate-keys", json!({})),
-        Cluster::RotateCa => cluster_maintenance::rotate_ca(client),
-        Cluster::Backup { file } => cluster_maintenance::backup(client, &file),
-        Cluster::Recover { from } => cluster_maintenance::recover(client, from.as_deref()),
+        Cluster::RotateCa => rotate_ca(client),
+        Cluster::Backup { file } => backup(client, &file),
+        Cluster::Recover { from } => recover(client, from.as_deref()),
         Cluster::Status { json } => print_topic(Topic::Cluster, client.fetch("/v1/cluster")?, json),
     }
 }
 
+fn call<T: DeserializeOwned>(
+    client: &Client,
+    action: &str,
+    body: Option<&Value>,
+) -> Result<T, Failure> {
+    let response = client.call(Method::POST, &format!("/v1/cluster/{action}"), body)?;
+    Ok(serde_json::from_value(response).map_err(client::Error::from)?)
+}
+
+fn backup(client: &Client, file: &Path) -> Result<(), Failure> {
+    let name = file.file_name().and_then(|name| name.to_str());
+    let name = name.ok_or_else(|| Failure::of_file(file, "not a valid file name"))?;
+    // The file is replaced by a rename, which must not hit a device such as /dev/stdout.
+    if fs::symlink_metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(Failure::of_file(file, "exists and is not a regular file"));
+    }
+    let directory =
+        file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let backup: Value = call(client, "backup", None)?;
+    write_private(directory, name, &backup.to_string())
+        .map_err(|error| Failure::of_file(file, error))
+}
+
+fn recover(client: &Client, from: Option<&Path>) -> Result<(), Failure> {
+    let body = json!({ "backup": from.map(read_backup).transpose()? });
+    let Recovered { epoch, unreachable, .. } = call(client, "recover", Some(&body))?;
+    print(format!("this host is the only manager of the cluster, in epoch {epoch}"))?;
+    let advice = "remove those that are gone for good with `heddle cluster rm`";
+    let hosts = unreachable.join(", ");
+    if unreachable.is_empty() { Ok(()) } else { print(format!("not reachable: {hosts}; {advice}")) }
+}
+
+fn rotate_ca(client: &Client) -> Result<(), Failure> {
+    let Rotated { authority, pending, .. } = call(client, "rotate-ca", None)?;
+    print(format!("the CA is now {authority}; earlier tokens and backups are invalid"))?;
+    let note = "these hosts trust the old CA until they reach a manager";
+    if pending.is_empty() { Ok(()) } else { print(format!("{note}: {}", pending.join(", "))) }
+}
+
+fn read_backup(file: &Path) -> Result<Backup, Failure> {
+    let text = fs::read(file).map_err(|error| Failure::of_file(file, error))?;
+    let bad_json =
+        |error| Failure::of_file(file, format!("not a backup of a heddle cluster: {error}"));
+    serde_json::from_slice(&text).map_err(bad_json)
+}
+
 /// The used and total counts of each pool.
 fn usage_table(body: &Value) -> Table {
-    let mut table = Table::new(
-        &[("pool", Align::Left), ("used", Align::Right), ("total", Align::Right)],
-        "the cluster has no pools",
-    );
+    let columns = [("pool", Align::Left), ("used", Align::Right), ("total", Align::Right)];
+    let mut table = Table::new(&columns, "the cluster has no pools");
     for usage in body["usage"].as_array().into_iter().flatten() {
         let pool = usage["of"].as_str().unwrap_or_default().to_owned();
         table.row([pool, usage["taken"].to_string(), usage["all"].to_string()]);
@@ -150,7 +196,5 @@ fn parse_pool(text: &str) -> Result<Pool, String> {
     let length =
         length.parse().map_err(|_| format!("{length:?} is not a prefix length such as 24"))?;
     let pool = Pool { base, length };
-    pool.is_good()
-        .then_some(pool)
-        .ok_or_else(|| format!("{base} cannot be divided into /{length} subnets"))
+    pool.is_good().then_some(pool).ok_or(format!("{base} cannot be divided into /{length} subnets"))
 }

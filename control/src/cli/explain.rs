@@ -6,7 +6,7 @@ use std::path::Path;
 
 use client::Client;
 use dataplane::port::pcap::Reader;
-use diagnostics::explain::{Error, Explanation, Flow, Packet, Question, Simulator};
+use diagnostics::explain::{Error, Flow, Packet, Question, Simulator};
 use hyper::Method;
 use serde_json::json;
 
@@ -23,14 +23,12 @@ pub(super) fn run(
     let request = build_request(arguments)?;
     let explanation = match config {
         Some(file) => Simulator::planned(&file)?.explain(&request)?,
-        None => explain_in_daemon(&connect()?, &request)?,
+        None => {
+            let response = connect()?.call(Method::POST, "/v1/explain", Some(&json!(request)))?;
+            serde_json::from_value(response).map_err(Failure::version_mismatch)?
+        }
     };
     if json { print_json(&json!(explanation)) } else { print(explanation.text) }
-}
-
-fn explain_in_daemon(client: &Client, request: &Question) -> Result<Explanation, Failure> {
-    let response = client.call(Method::POST, "/v1/explain", Some(&json!(request)))?;
-    serde_json::from_value(response).map_err(Failure::version_mismatch)
 }
 
 fn build_request(arguments: Explain) -> Result<Question, Failure> {

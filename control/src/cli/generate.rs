@@ -3,18 +3,16 @@
 use std::fs::File;
 use std::io::BufReader;
 use std::net::IpAddr;
-use std::path::PathBuf;
-use std::str::FromStr;
+use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::Duration;
-use std::{fmt, thread};
 
 use ::perf::document::Document;
 use ::perf::generator::replay::Replay;
 use ::perf::generator::{
-    AddressRange, Amount, Bench, DeviceRef, Flows, Order, Plan, Rate, Run, SendBackend, Source,
-    Stream, StreamSpec, Transport, Tunnel, pktgen,
+    AddressRange, Amount, Bench, DeviceRef, Flows, Order, Plan, Rate, SendBackend, Source, Stream,
+    StreamSpec, Transport, Tunnel, pktgen,
 };
-use ::perf::lab::Cancel;
 use ::perf::pipeline::measure;
 use clap::{Args, ValueEnum};
 use config::units::{BitRate, Interval, PacketRate};
@@ -98,7 +96,7 @@ enum EngineName {
 pub(super) struct StreamArgs {
     /// Frame size in bytes, excluding FCS and tunnel headers: one size, weighted sizes such as
     /// 60:7,590:4,1514:1, or imix for that same mix.
-    #[arg(long, value_name = "SIZES", default_value = "64")]
+    #[arg(long, value_name = "SIZES", default_value = "64", value_parser = parse_sizes)]
     size: Sizes,
     /// The protocol above IP.
     #[arg(long, value_enum, default_value_t = Protocol::Udp)]
@@ -199,17 +197,21 @@ pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
     };
     let rate = rate.and_then(|rate| rate.packets_per_second(source.mean_len()));
     let plan = Plan { rate, burst: *burst, amount };
-    let run = devices.send(source, &plan, &cancel)?;
+    let run = devices.with_bench(source, |bench| {
+        if devices.from.is_some() || devices.engine == EngineName::Memory {
+            bench.set_drain_timeout(DRAIN_TIMEOUT);
+        }
+        bench.run(&plan, &cancel)
+    })?;
     let mut document = Document::new(std::env::args().skip(1));
     (document.figures, document.seconds) = (run.figures(), run.seconds);
     output.show(&document, &run)
 }
 
-fn replay(path: &PathBuf, speed: f64) -> Result<Replay, Failure> {
-    let bad_file =
-        |error: &dyn fmt::Display| Failure::wrong(format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(|error| bad_file(&error))?;
-    Replay::read(BufReader::new(file), speed).map_err(|error| bad_file(&error))
+fn replay(path: &Path, speed: f64) -> Result<Replay, Failure> {
+    let bad_file = |error: String| Failure::wrong(format!("{}: {error}", path.display()));
+    let file = File::open(path).map_err(|error| bad_file(error.to_string()))?;
+    Replay::read(BufReader::new(file), speed).map_err(|error| bad_file(error.to_string()))
 }
 
 /// The kernel's pktgen reports only the frames that it sent.
@@ -227,21 +229,6 @@ fn run_pktgen(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
 }
 
 impl DeviceArgs {
-    /// Opens the ports, sends the traffic and releases the devices.
-    pub(super) fn send(
-        &self,
-        source: Source,
-        plan: &Plan,
-        cancel: &Cancel,
-    ) -> Result<Run, Failure> {
-        self.with_bench(source, |bench| {
-            if self.from.is_some() || self.engine == EngineName::Memory {
-                bench.set_drain_timeout(DRAIN_TIMEOUT);
-            }
-            bench.run(plan, cancel)
-        })
-    }
-
     /// Runs `work` with open ports, on the generator's core.
     pub(super) fn with_bench<T>(
         &self,
@@ -253,11 +240,8 @@ impl DeviceArgs {
         let pins = Pins::open(MOUNT_POINT, &pins).map_err(Failure::of)?;
         let mut bench = match &self.to {
             Some(device) if self.engine != EngineName::Memory => {
-                let backend = if self.engine == EngineName::AfPacket {
-                    SendBackend::PacketSocket
-                } else {
-                    SendBackend::AfXdp
-                };
+                let is_xdp = self.engine != EngineName::AfPacket;
+                let backend = if is_xdp { SendBackend::AfXdp } else { SendBackend::PacketSocket };
                 let (to, from) = (netns(self.to_netns.as_ref())?, netns(self.from_netns.as_ref())?);
                 let receiver =
                     self.from.as_deref().map(|device| DeviceRef { netns: &from, device });
@@ -279,17 +263,13 @@ impl DeviceArgs {
 
     /// The MAC addresses of the transmit and receive devices.
     fn macs(&self) -> Result<[Option<MacAddr>; 2], Failure> {
-        let mac_of = |device: Option<&String>, netns_path: Option<&PathBuf>| {
+        let mac_of = |device: &Option<String>, netns_path: &Option<PathBuf>| {
             let Some(device) = device else { return Ok::<_, Failure>(None) };
-            let link = netns(netns_path)?.run(|| Netlink::open()?.link(device));
+            let link = netns(netns_path.as_ref())?.run(|| Netlink::open()?.link(device));
             let link = link.map_err(Failure::of)?.map_err(Failure::of)?;
-            let link = link.ok_or_else(|| Failure::wrong(format!("no device `{device}`")))?;
-            Ok(Some(link.mac))
+            Ok(Some(link.ok_or_else(|| Failure::wrong(format!("no device `{device}`")))?.mac))
         };
-        Ok([
-            mac_of(self.to.as_ref(), self.to_netns.as_ref())?,
-            mac_of(self.from.as_ref(), self.from_netns.as_ref())?,
-        ])
+        Ok([mac_of(&self.to, &self.to_netns)?, mac_of(&self.from, &self.from_netns)?])
     }
 }
 
@@ -307,33 +287,30 @@ impl StreamArgs {
         let device_macs = devices.macs()?;
         let tunnel = self.tunnel(device_macs)?;
         // The inner frames of a tunnel do not have the devices' MAC addresses.
-        let macs = if tunnel.is_some() || devices.engine == EngineName::Memory {
-            DEFAULT_MACS.map(Some)
-        } else {
-            device_macs
+        let has_devices = tunnel.is_none() && devices.engine != EngineName::Memory;
+        let macs = if has_devices { device_macs } else { DEFAULT_MACS.map(Some) };
+        let range = |mac: Option<MacAddr>, address, count| {
+            let mac = mac.ok_or("destination MAC unknown: use --destination-mac or --from");
+            mac.map(|mac| AddressRange { mac, address, count, routed: self.routed })
         };
-        let mac = |flag: Option<MacAddr>, default: Option<MacAddr>| {
-            flag.or(default).ok_or_else(|| {
-                Failure::wrong("destination MAC unknown: use --destination-mac or --from")
-            })
-        };
-        let address_range =
-            |mac, address, count| AddressRange { mac, address, count, routed: self.routed };
+        let sources = range(self.source_mac.or(macs[0]), self.source, self.sources);
+        let destinations =
+            range(self.destination_mac.or(macs[1]), self.destination, self.destinations);
         Ok(StreamSpec {
             flows: Flows {
-                sources: address_range(mac(self.source_mac, macs[0])?, self.source, self.sources),
-                destinations: address_range(
-                    mac(self.destination_mac, macs[1])?,
-                    self.destination,
-                    self.destinations,
-                ),
+                sources: sources.map_err(Failure::wrong)?,
+                destinations: destinations.map_err(Failure::wrong)?,
                 port: self.port,
                 count: self.flows,
                 order: self.order,
                 connection: self.connection,
             },
-            transport: self.protocol.into(),
-            sizes: self.size.0.clone(),
+            transport: match self.protocol {
+                Protocol::Udp => Transport::Udp,
+                Protocol::Tcp => Transport::Tcp,
+                Protocol::Echo => Transport::Echo,
+            },
+            sizes: self.size.clone(),
             tags: tags(&self.vlan),
             tunnel,
             seed: self.seed,
@@ -367,24 +344,12 @@ fn tags(vlans: &[Vid]) -> Vec<Tag> {
     vlans.iter().map(|vid| Tag::new(*vid, Marking::NONE)).collect()
 }
 
-fn parse_vid(text: &str) -> Result<Vid, String> {
-    let vid = text.parse().ok().and_then(Vid::new);
-    vid.ok_or_else(|| "expected a number from 1 to 4094".to_owned())
+fn parse_vid(text: &str) -> Result<Vid, &'static str> {
+    text.parse().ok().and_then(Vid::new).ok_or("expected a number from 1 to 4094")
 }
 
-fn parse_vni(text: &str) -> Result<Vni, String> {
-    let vni = text.parse().ok().and_then(Vni::new);
-    vni.ok_or_else(|| "expected a number from 1 to 16777215".to_owned())
-}
-
-impl From<Protocol> for Transport {
-    fn from(protocol: Protocol) -> Self {
-        match protocol {
-            Protocol::Udp => Self::Udp,
-            Protocol::Tcp => Self::Tcp,
-            Protocol::Echo => Self::Echo,
-        }
-    }
+fn parse_vni(text: &str) -> Result<Vni, &'static str> {
+    text.parse().ok().and_then(Vni::new).ok_or("expected a number from 1 to 16777215")
 }
 
 /// Parses a rate in frames or in bits.
@@ -396,24 +361,19 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
 }
 
 /// Sizes of frames and their weights.
-#[derive(Debug, Clone)]
-struct Sizes(Vec<(u16, f64)>);
+type Sizes = Vec<(u16, f64)>;
 
 /// The simple IMIX: seven small frames, four medium ones and a large one.
 const IMIX: &str = "60:7,590:4,1514:1";
 
-impl FromStr for Sizes {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let text = if text == "imix" { IMIX } else { text };
-        let parse_size = |part: &str| {
-            let (size, weight) = part.split_once(':').unwrap_or((part, "1"));
-            Some((size.parse().ok()?, weight.parse().ok().filter(|weight| *weight >= 0.0)?))
-        };
-        let sizes: Option<_> = text.split(',').map(parse_size).collect();
-        sizes.map(Self).ok_or_else(|| "expected sizes such as 64 or 60:7,590:4,1514:1".to_owned())
-    }
+fn parse_sizes(text: &str) -> Result<Sizes, &'static str> {
+    let text = if text == "imix" { IMIX } else { text };
+    let parse_size = |part: &str| {
+        let (size, weight) = part.split_once(':').unwrap_or((part, "1"));
+        Some((size.parse().ok()?, weight.parse().ok().filter(|weight| *weight >= 0.0)?))
+    };
+    let sizes: Option<_> = text.split(',').map(parse_size).collect();
+    sizes.ok_or("expected sizes such as 64 or 60:7,590:4,1514:1")
 }
 
 fn parse_order(text: &str) -> Result<Order, &'static str> {
@@ -435,10 +395,9 @@ mod tests {
         assert_eq!(parse_rate("100kpps"), Ok(Rate::Packets(1e5)));
         assert_eq!(parse_rate("2Gbps"), Ok(Rate::Bits(2e9)));
         assert!(parse_rate("7 per minute").is_err());
-        let sizes = |text: &str| text.parse::<Sizes>().map(|Sizes(sizes)| sizes);
-        assert_eq!(sizes("67"), Ok(vec![(67, 1.0)]));
-        assert_eq!(sizes("imix").unwrap().len(), 3);
-        assert!(sizes("67:-1").is_err() && sizes("").is_err() && sizes("70000").is_err());
+        assert_eq!(parse_sizes("67"), Ok(vec![(67, 1.0)]));
+        assert_eq!(parse_sizes("imix").unwrap().len(), 3);
+        assert!(["67:-1", "", "70000"].iter().all(|text| parse_sizes(text).is_err()));
         assert_eq!(parse_order("zipf:1.2"), Ok(Order::Zipf(1.2)));
         assert!(parse_order("random").is_err());
     }

@@ -5,22 +5,19 @@ mod args;
 mod capture;
 mod check;
 mod cluster;
-mod cluster_maintenance;
 mod contracts;
 mod control;
 mod doctor;
 mod explain;
 mod generate;
-mod hosts;
 mod lab;
 mod log;
-mod network_flags;
+mod object_flags;
 mod objects;
 mod output;
 mod perf;
 mod replay;
 mod search;
-mod services;
 mod setup;
 mod setup_podman;
 mod setup_pods;
@@ -107,8 +104,8 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Network(command) => objects::run(&connect()?, command),
         Command::Endpoint(command) => objects::run(&connect()?, command),
         Command::Peer(command) => objects::run(&connect()?, command),
-        Command::Remote(command) => hosts::run(&connect()?, command),
-        Command::Service(command) => services::run(&connect()?, command),
+        Command::Remote(command) => objects::remote(&connect()?, command),
+        Command::Service(command) => objects::service(&connect()?, command),
         Command::Cluster(command) => cluster::run(&connect()?, command),
         Command::DockerPlugin { managed: Some(directory), state, .. } => {
             Ok(docker::managed::write(&directory, &arguments.api, &state.join("swarm"))?)

@@ -5,10 +5,11 @@ use std::io::IsTerminal;
 use api::show::{Topic, rules};
 use clap::{Args, Subcommand};
 use client::Client;
+use client::service_flags::ServiceKeys;
 use hyper::Method;
-use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::object_flags::{Keys, RemoteKeys};
 use super::show::print_topic;
 use super::{Failure, print, print_json};
 
@@ -52,28 +53,41 @@ pub(super) enum Object<K: Args> {
     },
 }
 
-/// The command-line flags of one kind of object.
-pub(super) trait Keys {
-    /// The API path of these objects, below `/v1/`.
-    const PATH: &'static str;
-    /// The topic that lists them.
-    const LIST: Topic;
-    /// A key that the API requires, and its default on the command line.
-    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
-
-    /// The keys that were given, as the API takes them.
-    fn json(&self) -> Map<String, Value>;
+#[derive(Debug, Subcommand)]
+pub(super) enum Remotes {
+    #[command(flatten)]
+    Object(Object<RemoteKeys>),
+    /// Move a remote to another peer and print the result.
+    Move {
+        /// The remote's name.
+        name: String,
+        /// The name of the new peer.
+        peer: String,
+    },
 }
 
-/// The flags that were given, under their serialised names.
-pub(super) fn keys_of(flags: &impl Serialize) -> Map<String, Value> {
-    let Value::Object(mut keys) = json!(flags) else { return Map::new() };
-    keys.retain(|_, value| ![json!(null), json!([]), json!({})].contains(value));
-    keys
+#[derive(Debug, Subcommand)]
+pub(super) enum Services {
+    #[command(flatten)]
+    Object(Box<Object<ServiceKeys>>),
+    /// Stop sending new connections to a backend, and close its remaining ones after the `drain`
+    /// timeout.
+    Drain {
+        /// The service's name.
+        name: String,
+        /// The backend, as listed in the service.
+        backend: String,
+    },
+    /// Return a drained backend to service.
+    Activate {
+        /// The service's name.
+        name: String,
+        /// The backend, as listed in the service.
+        backend: String,
+    },
 }
 
-pub(super) fn run<K: Keys + Args>(client: &Client, command: Object<K>) -> Result<(), Failure> {
-    let path = |name: &str| format!("/v1/{}/{name}", K::PATH);
+pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Failure> {
     match command {
         Object::Create { name, keys } => {
             let mut body = keys.json();
@@ -81,22 +95,54 @@ pub(super) fn run<K: Keys + Args>(client: &Client, command: Object<K>) -> Result
             if let Some((key, default)) = K::DEFAULT_KEY {
                 body.entry(key).or_insert_with(|| default.into());
             }
-            submit(client, Method::POST, &format!("/v1/{}", K::PATH), &name, body)
+            submit(client, Method::POST, &format!("/v1/{}", K::PATH), &name, body.into())
         }
         Object::Update { name, unset, keys } => {
             let mut body = keys.json();
             body.extend(unset.into_iter().map(|key| (key, Value::Null)));
-            submit(client, Method::PATCH, &path(&name), &name, body)
+            update::<K>(client, &name, body.into())
         }
-        Object::Rm { names } => names
-            .iter()
-            .try_for_each(|name| client.call(Method::DELETE, &path(name), None).map(drop))
-            .map_err(Failure::from),
+        Object::Rm { names } => {
+            let delete = |name: &String| client.call(Method::DELETE, &path::<K>(name), None);
+            Ok(names.iter().try_for_each(|name| delete(name).map(drop))?)
+        }
         Object::Ls { json } => {
             print_topic(K::LIST, client.fetch(&format!("/v1/{}", K::LIST.name()))?, json)
         }
-        Object::Inspect { name } => print_json(&client.fetch(&path(&name))?),
+        Object::Inspect { name } => print_json(&client.fetch(&path::<K>(&name))?),
     }
+}
+
+pub(super) fn remote(client: &Client, command: Remotes) -> Result<(), Failure> {
+    match command {
+        Remotes::Object(command) => run(client, command),
+        Remotes::Move { name, peer } => {
+            update::<RemoteKeys>(client, &name, json!({ "peer": peer }))
+        }
+    }
+}
+
+pub(super) fn service(client: &Client, command: Services) -> Result<(), Failure> {
+    let (name, backend, state) = match command {
+        Services::Object(mut command) => {
+            // A new service has no backends, so `--backend-add` equals `--backend`.
+            if let Object::Create { keys, .. } = &mut *command {
+                keys.backend.append(&mut keys.backend_add);
+            }
+            return run(client, *command);
+        }
+        Services::Drain { name, backend } => (name, backend, "draining"),
+        Services::Activate { name, backend } => (name, backend, "active"),
+    };
+    update::<ServiceKeys>(client, &name, json!({ "backends": { backend: { "state": state } } }))
+}
+
+fn path<K: Keys>(name: &str) -> String {
+    format!("/v1/{}/{name}", K::PATH)
+}
+
+fn update<K: Keys>(client: &Client, name: &str, patch: Value) -> Result<(), Failure> {
+    submit(client, Method::PATCH, &path::<K>(name), name, patch)
 }
 
 /// Creates or changes an object, prints it, and warns of its new access rules that match nothing.
@@ -105,14 +151,13 @@ fn submit(
     method: Method,
     path: &str,
     name: &str,
-    body: Map<String, Value>,
+    body: Value,
 ) -> Result<(), Failure> {
-    let has_rules = body.contains_key("acl");
     let verb = if method == Method::POST { "created" } else { "updated" };
-    let object = client.call(method, path, Some(&Value::Object(body)))?;
+    let object = client.call(method, path, Some(&body))?;
     let is_terminal = std::io::stdout().is_terminal();
     if is_terminal { print(summary(verb, name, &object)) } else { print_json(&object) }?;
-    if has_rules {
+    if body.get("acl").is_some() {
         let rules = client.fetch(&format!("/v1/{}", Topic::Rules.name()))?;
         let view: rules::View = serde_json::from_value(rules).map_err(Failure::version_mismatch)?;
         let object_rules =
@@ -136,7 +181,89 @@ fn summary(verb: &str, name: &str, object: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
+    use crate::cli::args::{Arguments, Command};
+
+    fn parse(line: &str) -> Command {
+        Arguments::parse_from(["heddle"].into_iter().chain(line.split(' '))).command
+    }
+
+    #[track_caller]
+    fn assert_keys(line: &str, expected: Value) {
+        let keys = match parse(line) {
+            Command::Network(Object::Create { keys, .. }) => keys.json(),
+            Command::Endpoint(Object::Create { keys, .. }) => keys.json(),
+            Command::Service(Services::Object(command)) => match *command {
+                Object::Create { keys, .. } | Object::Update { keys, .. } => keys.json(),
+                other => panic!("{other:?}"),
+            },
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(Value::from(keys), expected);
+    }
+
+    #[test]
+    fn network_and_endpoint_flags_become_api_keys() {
+        let line = "network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false";
+        assert_keys(
+            line,
+            json!({ "subnets": ["10.1.0.0/24"], "internal": true, "anti_spoof": false }),
+        );
+        let line = "network create all --parent eth1 --trunk 10 --trunk 20 --reserved a=::1";
+        assert_keys(
+            line,
+            json!({ "parent": "eth1", "trunk": [10, 20], "reserved": { "a": "::1" } }),
+        );
+        let line = "network create far --driver overlay --vni 5000 --unknown-neighbor drop";
+        assert_keys(line, json!({ "driver": "overlay", "vni": 5000, "unknown_neighbor": "drop" }));
+        let line = "endpoint create a --alias b --rate 1Gbps --dscp 46";
+        assert_keys(line, json!({ "aliases": ["b"], "limits": { "rate": ["1Gbps"] }, "dscp": 46 }));
+        assert_keys("endpoint create a --dscp ef", json!({ "dscp": "ef" }));
+    }
+
+    #[test]
+    fn service_flags_become_api_keys() {
+        let line = "service create frontend --network web --port 80 --port 53/udp \
+                     --backend web-1 --backend 10.0.9.66:8000,weight=2 --health http,path=/up,fall=5";
+        let expected = json!({
+            "network": "web",
+            "ports": [{ "target": 80, "protocol": "tcp" }, { "target": 53, "protocol": "udp" }],
+            "backends": [{ "endpoint": "web-1" }, { "address": "10.0.9.66:8000", "weight": 2 }],
+            "health": { "check": "http", "path": "/up", "fall": 5 },
+        });
+        assert_keys(line, expected);
+        let line = "service create web --network web --port 8080:80 --port auto:53 --port 53:5300/udp,mode=host \
+                     --balance local_first --affinity none --idle tcp=12h,udp=1m --masquerade true";
+        let expected = json!({
+            "network": "web", "balance": "local_first", "affinity": "none",
+            "idle": { "tcp": "12h", "udp": "1m" }, "masquerade": true,
+            "ports": [
+                { "target": 80, "protocol": "tcp", "published": 8080 },
+                { "target": 53, "protocol": "tcp", "published": "auto" },
+                { "target": 5300, "protocol": "udp", "published": 53, "mode": "host" },
+            ],
+        });
+        assert_keys(line, expected);
+        let line = "service update frontend --backend-add web-2,weight=3 --backend-rm web-1";
+        let expected = json!({ "backends": { "web-2": { "weight": 3 }, "web-1": null } });
+        assert_keys(line, expected);
+    }
+
+    #[test]
+    fn remote_and_peer_subcommands_are_parsed() {
+        let command = parse("remote add web-7 --network web --peer b --address 10.0.9.70/24");
+        let Command::Remote(Remotes::Object(Object::Create { name, keys })) = command else {
+            panic!("{command:?}");
+        };
+        let expected = json!({ "network": "web", "peer": "b", "address": ["10.0.9.70/24"] });
+        assert_eq!((&*name, keys.json().into()), ("web-7", expected));
+        let command = parse("remote move web-7 c");
+        assert!(matches!(command, Command::Remote(Remotes::Move { peer, .. }) if peer == "c"));
+        let command = parse("peer remove b c");
+        assert!(matches!(command, Command::Peer(Object::Rm { names }) if names.len() == 2));
+    }
 
     #[test]
     fn summary_line_lists_the_subnets() {

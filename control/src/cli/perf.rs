@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use ::perf::compare;
+use ::perf::document::Document;
 use ::perf::document::diff::Diff;
-use ::perf::document::{self, Document};
 use ::perf::lab::{self, Cancel};
 use ::perf::pipeline::{self, Error, Instructions, Options};
 use clap::builder::PossibleValuesParser;
@@ -80,44 +80,44 @@ pub(super) struct Compare {
     /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, apps,
     /// changes, vpp, pipeline. Default: all.
     #[arg(value_parser = parse_table_name)]
-    pub(super) tables: Vec<String>,
+    tables: Vec<String>,
     /// Measure this heddle executable, such as an earlier release, instead of the running one. The
     /// tables `vpp` and `pipeline` always measure the running one.
     #[arg(long, value_name = "PATH")]
-    pub(super) binary: Option<PathBuf>,
+    binary: Option<PathBuf>,
     /// Measure briefly and once, as a smoke test: the figures are not reliable.
     #[arg(long)]
-    pub(super) quick: bool,
+    quick: bool,
     /// In the tables of TCP and in apps, compare only heddle's default settings with the main baseline, in N pairs of 50 ms.
     /// 200 pairs give a confidence interval of about 2 % on each side.
     #[arg(long, value_name = "N", conflicts_with = "quick")]
-    pub(super) pairs: Option<NonZeroUsize>,
+    pairs: Option<NonZeroUsize>,
     /// In the table apps, measure only the rows whose name contains TEXT, such as `encrypted` or `Redis`; repeatable.
     #[arg(long, value_name = "TEXT", value_parser = parse_row_filter)]
-    pub(super) rows: Vec<String>,
+    rows: Vec<String>,
     #[command(flatten)]
-    pub(super) output: Output,
+    output: Output,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Limits {
     /// Measure briefly and once, as a smoke test: the figures are not reliable.
     #[arg(long)]
-    pub(super) quick: bool,
+    quick: bool,
     #[command(flatten)]
-    pub(super) output: Output,
+    output: Output,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Deadlines {
     /// Groups to measure. Default: all.
     #[arg(value_parser = PossibleValuesParser::new(compare::deadline_groups()))]
-    pub(super) groups: Vec<String>,
+    groups: Vec<String>,
     /// Measure once instead of five times.
     #[arg(long)]
-    pub(super) quick: bool,
+    quick: bool,
     #[command(flatten)]
-    pub(super) output: Output,
+    output: Output,
 }
 
 fn parse_table_name(name: &str) -> Result<String, String> {
@@ -138,13 +138,13 @@ fn parse_row_filter(text: &str) -> Result<String, String> {
 pub(super) struct DiffArgs {
     /// The report.json of the earlier run.
     #[arg(value_name = "OLD.json")]
-    pub(super) old: PathBuf,
+    old: PathBuf,
     /// The report.json of the later run.
     #[arg(value_name = "NEW.json")]
-    pub(super) new: PathBuf,
+    new: PathBuf,
     /// Print the differences as JSON.
     #[arg(long)]
-    pub(super) json: bool,
+    json: bool,
 }
 
 /// Output options of a benchmark.
@@ -152,53 +152,53 @@ pub(super) struct DiffArgs {
 pub(super) struct Output {
     /// Print the report as JSON. Its schema is perf/report.schema.json in heddle's source.
     #[arg(long)]
-    pub(super) json: bool,
+    json: bool,
     /// Also write report.json (for `heddle perf diff`) and report.html (with plots) to this
     /// directory.
     #[arg(long, value_name = "DIR")]
-    pub(super) report: Option<PathBuf>,
+    report: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Pipeline {
     /// Workloads to measure. Default: all.
-    pub(super) workloads: Vec<String>,
+    workloads: Vec<String>,
     /// Packets per batch, 1 to 256; repeatable. Default: 1, 4, 16, 64 and 256.
     #[arg(long, value_name = "N")]
-    pub(super) batch: Vec<usize>,
+    batch: Vec<usize>,
     /// Repeats per row; the median is reported. Default: 11.
     #[arg(long, value_name = "N")]
-    pub(super) repeats: Option<usize>,
+    repeats: Option<usize>,
     /// Packets per repeat. Default: 32768.
     #[arg(long, value_name = "N")]
-    pub(super) packets: Option<usize>,
+    packets: Option<usize>,
     /// Batches per cold-cache repeat. Default: 4.
     #[arg(long, value_name = "N")]
-    pub(super) sweeps: Option<usize>,
+    sweeps: Option<usize>,
     /// The core to pin to. Default: 1.
     #[arg(long, value_name = "CORE")]
-    pub(super) core: Option<usize>,
+    core: Option<usize>,
     /// Do not measure cycles.
     #[arg(long)]
-    pub(super) no_clocks: bool,
+    no_clocks: bool,
     /// Count instructions with callgrind and compare them with the baseline in this file. Fails on
     /// a regression of more than 3 %.
     #[arg(long, value_name = "FILE")]
-    pub(super) instructions: Option<PathBuf>,
+    instructions: Option<PathBuf>,
     /// Write the new counts to the --instructions file.
     #[arg(long, requires = "instructions")]
-    pub(super) bless: bool,
+    bless: bool,
     /// Measure how the cost scales with the number of ports and learned MAC addresses.
     #[arg(long)]
-    pub(super) curves: bool,
+    curves: bool,
     /// Compare two workers with one. The second is pinned to the next core.
     #[arg(long)]
-    pub(super) scaling: bool,
+    scaling: bool,
     #[command(flatten)]
-    pub(super) output: Output,
+    output: Output,
     /// Run a fixed amount of these workloads, when this process runs under callgrind.
     #[arg(long, hide = true, value_name = "WORKLOAD", exclusive = true)]
-    pub(super) under_callgrind: Option<String>,
+    under_callgrind: Option<String>,
 }
 
 pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
@@ -212,7 +212,6 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
     if report.passed() { Ok(()) } else { Err(Failure::failed(report.failures().join("\n"))) }
 }
 
-/// Compares heddle with the baselines and prints the report.
 pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
     pipeline::set_compiler(compile_tables);
     let Compare { tables, binary, quick, pairs, rows, output } = arguments;
@@ -274,7 +273,6 @@ fn read_report(path: &Path) -> Result<Document, Failure> {
     Document::read(path).map_err(|error| Failure::wrong(error.to_string()))
 }
 
-/// Prints the chart of a report's ratios.
 pub(super) fn chart(report: &Path) -> Result<(), Failure> {
     let no_ratio =
         || Failure::wrong(format!("{}: no figure has a ratio to a baseline", report.display()));
@@ -297,15 +295,9 @@ impl Output {
         text: &impl fmt::Display,
     ) -> Result<(), Failure> {
         if let Some(directory) = &self.report {
-            document.write(directory)?;
+            document.write(directory).map_err(Failure::of)?;
         }
         if self.json { print(document.json()) } else { print(text) }
-    }
-}
-
-impl From<document::Error> for Failure {
-    fn from(error: document::Error) -> Self {
-        Self::of(error)
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::Failure;
 use ::perf::document::{Better, Document, Figure, HEDDLE, Key};
 use ::perf::generator::{Source, Trials};
 use ::perf::search::{Error, Goal, Search, Throughput};
 use clap::Args;
 use config::units::{Interval, PacketRate};
 
+use super::Failure;
 use super::generate::{DeviceArgs, StreamArgs};
 use super::lab::cancel_on_signals;
 use super::perf::Output;

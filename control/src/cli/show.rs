@@ -72,11 +72,8 @@ pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
     let topic = arguments.topic;
     let limit = arguments.limit.map(|limit| format!("limit={limit}"));
     let names = (!arguments.json).then(|| "names=containers".to_owned());
-    let path = format!(
-        "/v1/{}?{}",
-        topic.name(),
-        Vec::from_iter(limit.into_iter().chain(names)).join("&")
-    );
+    let query = Vec::from_iter(limit.into_iter().chain(names)).join("&");
+    let path = format!("/v1/{}?{query}", topic.name());
     match (arguments.watch, arguments.json) {
         (None, json) => print_topic(topic, client.fetch(&path)?, json),
         (Some(interval), json) if interval < MIN_WATCH_INTERVAL => {
@@ -126,11 +123,8 @@ fn page(title: &str, text: &str, width: usize, height: usize) -> String {
     let line_count = text.lines().count();
     // Reserve a line for the title and one for the cursor.
     let available_lines = height.saturating_sub(2);
-    let (shown_lines, is_truncated) = if line_count > available_lines {
-        (available_lines.saturating_sub(1), true)
-    } else {
-        (line_count, false)
-    };
+    let is_truncated = line_count > available_lines;
+    let shown_lines = if is_truncated { available_lines.saturating_sub(1) } else { line_count };
     let footer = is_truncated.then(|| format!("and {} more lines", line_count - shown_lines));
     let lines = [title].into_iter().chain(text.lines().take(shown_lines)).chain(footer.as_deref());
     let truncate = |line: &str| line.chars().take(width).collect::<String>();

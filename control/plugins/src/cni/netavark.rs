@@ -16,7 +16,7 @@ use config::is_name;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::attachments::{self, Attachments};
 use super::error::{Code, Result};
@@ -267,11 +267,8 @@ impl Container {
     }
 
     fn endpoint(&self) -> String {
-        attachments::name(
-            PODMAN_PREFIX.trim_end_matches('-'),
-            &self.container_id,
-            &self.network_options.interface_name,
-        )
+        let prefix = PODMAN_PREFIX.trim_end_matches('-');
+        attachments::name(prefix, &self.container_id, &self.network_options.interface_name)
     }
 
     fn ports(&self) -> Result<Vec<HostPort>> {
@@ -330,8 +327,7 @@ impl Network {
             let message = "lease ranges are not supported; use `-o ip_range=10.66.0.64/26`";
             return Err(Code::UnsupportedField.error(message));
         }
-        let mut keys = Map::new();
-        keys.insert("name".to_owned(), self.name.as_str().into());
+        let mut keys = Keys::from_iter([("name".to_owned(), json!(self.name))]);
         if self.internal {
             keys.insert("internal".to_owned(), true.into());
         }

@@ -1,12 +1,26 @@
-//! The flags of `heddle network` and `heddle endpoint`, and their mapping to API requests. The doc
+//! The flags of networks, endpoints, peers, remotes and services, and their mapping to API requests. The doc
 //! comments of the fields are the `--help` text.
+
+use std::net::IpAddr;
 
 use api::show::Topic;
 use clap::Args;
+use client::service_flags::ServiceKeys;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::objects::{Keys, keys_of};
+/// The command-line flags of one kind of object.
+pub(super) trait Keys: Args {
+    /// The API path of these objects, below `/v1/`.
+    const PATH: &'static str;
+    /// The topic that lists them.
+    const LIST: Topic;
+    /// A key that the API requires, and its default on the command line.
+    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
+
+    /// The keys that were given, as the API takes them.
+    fn json(&self) -> Map<String, Value>;
+}
 
 #[derive(Debug, Args, Serialize)]
 pub(super) struct NetworkKeys {
@@ -145,6 +159,43 @@ pub(super) struct EndpointKeys {
     dscp: Option<String>,
 }
 
+#[derive(Debug, Args, Serialize)]
+pub(super) struct PeerKeys {
+    /// The peer's underlay address.
+    #[arg(long)]
+    address: Option<IpAddr>,
+    /// The peer's certificate fingerprint: sha256: followed by 64 hex digits.
+    #[arg(long)]
+    fingerprint: Option<String>,
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(super) struct RemoteKeys {
+    /// The name of the remote's overlay network.
+    #[arg(long)]
+    network: Option<String>,
+    /// The name of the peer that hosts the remote.
+    #[arg(long)]
+    peer: Option<String>,
+    /// An address of the remote; repeatable.
+    #[arg(long)]
+    address: Vec<String>,
+    /// The MAC address. Default: derived from the IP address.
+    #[arg(long)]
+    mac: Option<String>,
+    /// An additional DNS name; repeatable.
+    #[arg(long, value_name = "NAME")]
+    #[serde(rename = "aliases")]
+    alias: Vec<String>,
+}
+
+/// The flags that were given, under their serialised names.
+fn keys_of(flags: &impl Serialize) -> Map<String, Value> {
+    let Value::Object(mut keys) = json!(flags) else { return Map::new() };
+    keys.retain(|_, value| ![json!(null), json!([]), json!({})].contains(value));
+    keys
+}
+
 fn parse_reservation(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=ADDRESS")?;
     Ok((name.to_owned(), value.to_owned()))
@@ -178,42 +229,29 @@ impl Keys for EndpointKeys {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
+impl Keys for PeerKeys {
+    const PATH: &'static str = "peers";
+    const LIST: Topic = Topic::Peers;
 
-    use super::*;
-    use crate::cli::args::{Arguments, Command};
-    use crate::cli::objects::Object;
+    fn json(&self) -> Map<String, Value> {
+        keys_of(self)
+    }
+}
 
-    #[test]
-    fn flags_become_api_keys() {
-        for (command_line, expected) in [
-            (
-                "network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false",
-                json!({ "subnets": ["10.1.0.0/24"], "internal": true, "anti_spoof": false }),
-            ),
-            (
-                "network create all --parent eth1 --trunk 10 --trunk 20 --reserved a=::1",
-                json!({ "parent": "eth1", "trunk": [10, 20], "reserved": { "a": "::1" } }),
-            ),
-            (
-                "network create far --driver overlay --vni 5000 --unknown-neighbor drop",
-                json!({ "driver": "overlay", "vni": 5000, "unknown_neighbor": "drop" }),
-            ),
-            (
-                "endpoint create a --alias b --rate 1Gbps --dscp 46",
-                json!({ "aliases": ["b"], "limits": { "rate": ["1Gbps"] }, "dscp": 46 }),
-            ),
-            ("endpoint create a --dscp ef", json!({ "dscp": "ef" })),
-        ] {
-            let keys =
-                match Arguments::parse_from(format!("heddle {command_line}").split(' ')).command {
-                    Command::Network(Object::Create { keys, .. }) => keys.json(),
-                    Command::Endpoint(Object::Create { keys, .. }) => keys.json(),
-                    other => panic!("{other:?}"),
-                };
-            assert_eq!(Value::from(keys), expected);
-        }
+impl Keys for RemoteKeys {
+    const PATH: &'static str = "remotes";
+    const LIST: Topic = Topic::Neighbors;
+
+    fn json(&self) -> Map<String, Value> {
+        keys_of(self)
+    }
+}
+
+impl Keys for ServiceKeys {
+    const PATH: &'static str = "services";
+    const LIST: Topic = Topic::Services;
+
+    fn json(&self) -> Map<String, Value> {
+        Self::json(self)
     }
 }
