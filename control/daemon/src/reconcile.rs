@@ -47,7 +47,12 @@ pub(crate) trait ClusterHooks {
     fn on_changes(&mut self, changes: &[Change], started: Instant);
 
     /// Publishes this host's records if they have changed. It costs nothing outside a cluster.
-    fn publish_records(&mut self, local: &LocalState);
+    fn publish_records(&mut self, local: &LocalState) {
+        self.publish_records_of(local, local.model());
+    }
+
+    /// Like [`Self::publish_records`], for a model that is stored but may not be applied yet.
+    fn publish_records_of(&mut self, local: &LocalState, model: &Model);
 }
 
 /// The configuration, the run-time objects, their store, and the switch that they are applied to.

@@ -213,7 +213,7 @@ impl ClusterHooks for ClusterState {
         }
     }
 
-    fn publish_records(&mut self, local: &LocalState) {
+    fn publish_records_of(&mut self, local: &LocalState, model: &Model) {
         if self.shared.view.members.is_empty() {
             (self.published, self.probes) = Default::default();
             return;
@@ -221,7 +221,7 @@ impl ClusterHooks for ClusterState {
         let is_first = self.published.is_none();
         let published = self.published.get_or_insert_default();
         let host = host_mac(local.fingerprint());
-        if published.update(local.model(), local.plugin_data().records(), host) || is_first {
+        if published.update(model, local.plugin_data().records(), host) || is_first {
             self.thread.tell(published.current.clone());
             self.probes.set_networks(&published.current.networks);
         }

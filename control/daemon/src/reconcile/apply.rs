@@ -139,6 +139,11 @@ impl LocalState {
         let removes_network =
             plan.changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_)));
         cluster.on_changes(&plan.changes, started);
+        // Other hosts drop a new endpoint's packets until they have its record, so it is replicated while the
+        // device is created.
+        if let [Change::EndpointAdded(_)] = &plan.changes[..] {
+            cluster.publish_records_of(self, plan.next.model());
+        }
         let result = self.switch.carry_out(plan);
         self.exit_on_error(result)?;
         if removes_network {
