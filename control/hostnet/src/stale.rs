@@ -13,7 +13,7 @@ use netdev::netlink::nftables::status;
 use crate::{Forward, Networks, Setup};
 
 /// The changes since outdated conntrack entries were last deleted.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Changes {
     /// The NAT rules were replaced.
     pub rules: bool,

@@ -3,12 +3,49 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use ipnet::IpNet;
+use netdev::netlink;
 use netdev::netlink::conntrack::{Conntrack, Entry};
 
-use super::Host;
-use crate::{Setup, stale};
+use super::{Host, backoff_after};
+use crate::{Networks, Setup, stale};
+
+/// Dumps the conntrack table. The kernel visits every bucket, which takes over 10 ms even if the table is empty.
+#[derive(Debug, Default)]
+pub(super) struct Dumper {
+    /// Kept open: after a change of nftables, closing a netfilter socket waits for an RCU grace period.
+    socket: Option<Conntrack>,
+    /// The thread that has the socket during a background pass, and the released addresses that it handles.
+    pass: Option<(JoinHandle<(Self, DumpResult)>, BTreeSet<IpAddr>)>,
+    next_pass: Option<Instant>,
+}
+
+type DumpResult = Result<usize, netlink::Error>;
+
+const DELETION_STEP: &str = "delete outdated conntrack entries";
+
+impl Dumper {
+    fn retain(&mut self, keep: impl FnMut(&Entry) -> bool) -> DumpResult {
+        let mut socket = self.socket.take().map_or_else(Conntrack::open, Ok)?;
+        // A failed dump would occupy the socket.
+        socket.retain(keep).inspect(|_| self.socket = Some(socket))
+    }
+
+    fn delete_stale(
+        &mut self,
+        changes: &stale::Changes,
+        (setup, networks): (Option<&Setup>, &Networks),
+        is_selected: impl Fn(&Entry) -> bool,
+    ) -> DumpResult {
+        let empty_setup = Setup::default();
+        let setup = setup.unwrap_or(&empty_setup);
+        let mut filter = stale::Filter::new(changes, setup, networks, stale::local_addresses());
+        self.retain(|entry| !(is_selected(entry) && filter.is_stale(entry)))
+    }
+}
 
 impl Host {
     /// Ends the connections of an address that an endpoint of `network` no longer has: soon, and at
@@ -23,6 +60,9 @@ impl Host {
 
     /// Records that an endpoint is about to get this address.
     pub fn reuse_address(&mut self, address: IpAddr) {
+        if self.conntrack.pass.as_ref().is_some_and(|(_, released)| released.contains(&address)) {
+            self.finish_background_pass();
+        }
         self.stale.is_reused |= self.stale.released.contains(&address);
     }
 
@@ -37,7 +77,8 @@ impl Host {
     /// Repeats the deletion after the publication, for connections that the old endpoint has opened meanwhile.
     pub fn end_handover(&mut self) {
         if self.stale.has_reassignment() {
-            self.clean_conntrack();
+            self.delete_stale(|_| true);
+            self.take_changes();
         }
     }
 
@@ -54,26 +95,52 @@ impl Host {
             }
             true
         };
-        let result = Conntrack::open().and_then(|mut conntrack| conntrack.retain(&mut collect));
+        self.finish_background_pass();
+        let result = self.conntrack.retain(&mut collect);
         self.report("list conntrack entries", result);
         used_ports
     }
 
-    pub(super) fn clean_conntrack(&mut self) {
-        self.delete_stale(|_| true);
-        self.stale = stale::Changes::default();
-        self.setup.iter().for_each(|setup| self.stale.record_targets(setup));
+    /// Starts a thread that deletes the outdated entries, if there may be any and the last one has finished.
+    pub(super) fn clean_conntrack(&mut self, now: Instant) {
+        self.end_handover();
+        if self.conntrack.pass.as_ref().is_some_and(|(thread, _)| !thread.is_finished()) {
+            return;
+        }
+        self.finish_background_pass();
+        if self.stale.is_empty() || self.conntrack.next_pass.is_some_and(|next| now < next) {
+            return;
+        }
+        let (changes, mut dumper) = (self.stale.clone(), std::mem::take(&mut self.conntrack));
+        let (setup, networks) = (self.setup.clone(), self.networks.clone());
+        let thread = thread::Builder::new().name("conntrack".to_owned()).spawn(move || {
+            let result = dumper.delete_stale(&changes, (setup.as_ref(), &networks), |_| true);
+            dumper.next_pass = Some(Instant::now() + backoff_after(now.elapsed()));
+            (dumper, result)
+        });
+        if let Some(thread) = self.report("start a thread for conntrack", thread) {
+            self.conntrack.pass = Some((thread, self.take_changes().released));
+        }
+    }
+
+    /// Waits for the thread. Call it before anything is added that its copy of the setup would take for outdated.
+    pub(super) fn finish_background_pass(&mut self) {
+        if let Some(Ok((dumper, result))) = self.conntrack.pass.take().map(|pass| pass.0.join()) {
+            self.conntrack = dumper;
+            self.report(DELETION_STEP, result);
+        }
     }
 
     pub(super) fn delete_stale(&mut self, is_selected: impl Fn(&Entry) -> bool) {
-        let empty_setup = Setup::default();
-        let setup = self.setup.as_ref().unwrap_or(&empty_setup);
-        let mut filter =
-            stale::Filter::new(&self.stale, setup, &self.networks, stale::local_addresses());
-        let result = Conntrack::open().and_then(|mut conntrack| {
-            conntrack.retain(|entry| !(is_selected(entry) && filter.is_stale(entry)))
-        });
-        drop(filter);
-        self.report("delete outdated conntrack entries", result);
+        self.finish_background_pass();
+        let applied = (self.setup.as_ref(), &self.networks);
+        let result = self.conntrack.delete_stale(&self.stale, applied, is_selected);
+        self.report(DELETION_STEP, result);
+    }
+
+    fn take_changes(&mut self) -> stale::Changes {
+        let changes = std::mem::take(&mut self.stale);
+        self.setup.iter().for_each(|setup| self.stale.record_targets(setup));
+        changes
     }
 }

@@ -58,6 +58,7 @@ pub struct Host {
     nftables: Option<Nftables>,
     monitor: Option<Monitor>,
     stale: stale::Changes,
+    conntrack: conntrack::Dumper,
     /// Keeps the allow rules in other firewalls.
     firewalls: Watcher,
     /// The last error of each step that is failing.
@@ -215,6 +216,13 @@ impl Host {
                 && (&old.bridged, old.firewall) == (&setup.bridged, setup.firewall)
                 && self.networks.devices == networks.devices
         });
+        let mut old_forwards = self.networks.forwards.iter();
+        let only_withdraws = is_same_link
+            && self.setup.as_ref().is_some_and(|old| old.redirected == setup.redirected)
+            && networks.forwards.iter().all(|new| old_forwards.any(|old| old == new));
+        if !only_withdraws {
+            self.finish_background_pass();
+        }
         if self.setup.as_ref().is_some_and(|old| old.firewall != setup.firewall) {
             self.devices.invalidate();
         }
@@ -250,10 +258,10 @@ impl Host {
             old_forwards.into_iter().filter(|old| new_forwards.get(&key(old)) != Some(&old)),
         );
         self.configure_kernel();
-        if !self.stale.withdrawn.is_empty() {
+        self.stale.rules |= !self.stale.withdrawn.is_empty();
+        if self.stale.withdrawn.iter().any(|old| old.publication.protocol != TCP) {
             // The next pass repeats it, for packets that were between the old rules and conntrack. TCP waits for that
             // pass, since the resets for its clients need their entries.
-            self.stale.rules = true;
             self.delete_stale(|entry| entry.protocol != TCP);
         }
     }
@@ -282,6 +290,7 @@ impl Host {
         self.release();
         self.set_choice(Choice::default());
         self.end_handover();
+        self.finish_background_pass();
         self.firewalls.close();
     }
 
@@ -326,9 +335,7 @@ impl Host {
         if link_changed || routes_changed || should_retry {
             self.configure_link();
         }
-        if !self.stale.is_empty() {
-            self.clean_conntrack();
-        }
+        self.clean_conntrack(Instant::now());
         self.next_pass = Some(Instant::now() + backoff_after(now.elapsed()));
         routes_changed
     }
