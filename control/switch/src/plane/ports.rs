@@ -11,6 +11,7 @@ use model::{Endpoint, Model, Network, Underlay, Uplink};
 
 use super::derive_spec::{endpoint_spec, parent_spec, transport, underlay_spec};
 use super::host_device::HostDevice;
+use super::io_backend::IoBackend;
 use super::port::{Owner, Port, UnderlayPort};
 use super::port_spec::PortSpec;
 use super::reserved::{PortReservations, PublishedPort};
@@ -156,11 +157,21 @@ impl Ports {
     /// must no longer refer to the port.
     pub fn detach(&mut self, plane: &Plane, port: PortId) -> Result<(), WorkerError> {
         let Some(mut port) = self.ports.remove(&port) else { return Ok(()) };
+        // The last close of a packet socket waits for an RCU grace period, about 10 ms. Engines wait
+        // for this function, so a thread closes duplicates of their devices' sockets.
+        let sockets = match (&port.spec, port.backend()) {
+            (PortSpec::Engine(_), Some(IoBackend::Packet(_))) => plane.workers.sockets(port.id()),
+            _ => Vec::new(),
+        };
         port.release(plane, "the port was removed")?;
         if let PortSpec::Engine(device) = &port.spec
             && let Err(error) = device.remove()
         {
             tracing::warn!(port = port.name(), %error, "cannot remove the device");
+        }
+        if !sockets.is_empty() {
+            // Without a thread, they are closed here.
+            _ = std::thread::Builder::new().spawn(move || drop(sockets));
         }
         if let Some(location) = port.spec.location() {
             self.clear(location);

@@ -1,5 +1,6 @@
 //! The worker threads, their clock and their statistics.
 
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -71,6 +72,13 @@ impl Workers {
 
     pub(super) fn detach(&self, port: PortId) -> Result<(), WorkerError> {
         self.handles.iter().try_for_each(|worker| worker.detach(port))
+    }
+
+    /// Duplicates of the descriptors of a port's queues, as far as they can be made.
+    pub(super) fn sockets(&self, port: PortId) -> Vec<OwnedFd> {
+        let duplicate =
+            |worker: &Handle<Switch>| worker.ask(move |worker| worker.engine().descriptors(port));
+        self.handles.iter().filter_map(|worker| duplicate(worker).ok()?.ok()).flatten().collect()
     }
 
     /// Pauses the workers and drains the rings between them, which takes one or two rounds.
