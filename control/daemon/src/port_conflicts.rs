@@ -1,17 +1,20 @@
 //! Checks the published ports of a service that is created or changed at run time against the
 //! host's own listeners. For services of the configuration file, `show services` reports conflicts.
 
-use std::net::{IpAddr, Ipv6Addr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use base::host_listeners;
 use config::service::{Listener, addresses_overlap};
 use dataplane::wire::protocol;
 use model::{Model, Stored};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
 use crate::Error;
 
 /// The most conflicting sockets whose owner is searched for; each search reads all of `/proc`.
 const MAX_OWNER_SEARCHES: usize = 4;
+/// The most listeners, and ports of each, that are tested with [`is_unused`].
+const MAX_BIND_TESTS: usize = 16;
 
 /// Refuses a service with a published port that a program of this host uses.
 pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
@@ -24,7 +27,12 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
             && !old_ports.contains(port)
     };
     let new_ports: Vec<_> = service.ports.iter().filter(is_new).collect();
-    if new_ports.is_empty() {
+    let is_free = |port: &&Listener| {
+        let is_bindable = |number| is_unused(port.protocol, number);
+        let mut numbers = port.published_ports().into_iter().flatten();
+        port.ports().len() <= MAX_BIND_TESTS && numbers.all(is_bindable)
+    };
+    if new_ports.len() <= MAX_BIND_TESTS && new_ports.iter().all(is_free) {
         return Ok(());
     }
     let is_own_socket = |socket: &host_listeners::Listener| {
@@ -38,6 +46,17 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
         Some(Error::Occupied { program: socket.owner()?, port: socket.address.port() })
     });
     occupied.map_or(Ok(()), Err)
+}
+
+/// Whether it is certain that no socket has this port, at any address. The test takes microseconds,
+/// whereas the kernel walks its whole hash table for each read of `/proc/net/tcp`.
+pub(crate) fn is_unused(protocol: u8, port: u16) -> bool {
+    let kind = if protocol == protocol::TCP { SocketType::STREAM } else { SocketType::DGRAM };
+    // The standard library would set `SO_REUSEADDR`, which hides connected sockets.
+    socket_with(AddressFamily::INET6, kind, SocketFlags::CLOEXEC, None).is_ok_and(|socket| {
+        sockopt::set_ipv6_v6only(&socket, false).is_ok()
+            && bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))).is_ok()
+    })
 }
 
 /// Whether `listener` is published at the socket's protocol, port and address.
@@ -73,6 +92,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn port_of_an_accepted_connection_is_in_use_without_its_listener() {
+        let listener = TcpListener::bind("127.0.0.67:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let _ends = (std::net::TcpStream::connect(address).unwrap(), listener.accept().unwrap());
+        drop(listener);
+        assert!(!is_unused(protocol::TCP, address.port()));
+        assert!(is_unused(protocol::UDP, address.port()));
+    }
 
     #[test]
     fn host_listener_blocks_only_its_own_protocol_and_address() {

@@ -13,6 +13,7 @@ use switch::plane::site;
 use super::{ClusterHooks, LocalState};
 use crate::Error;
 use crate::kind::{is_caused_by, is_remote_change};
+use crate::port_conflicts::is_unused;
 
 /// A plan of all objects, with their uniqueness index and the objects that it leaves out.
 pub(super) struct FullPlan {
@@ -64,10 +65,12 @@ impl LocalState {
             desired.number(&cluster.assigned_vnis());
             desired.route(routings);
             desired.lead_out(&config.outside, &mut skipped);
-            if desired.chooses_ports() {
+            let mut result = self.switch.plan(&desired);
+            if result.as_ref().is_ok_and(allocates_used_port) {
                 desired.leave_out(host_listeners::ports());
+                result = self.switch.plan(&desired);
             }
-            let errors = match self.switch.plan(&desired) {
+            let errors = match result {
                 Ok(plan) => {
                     skipped.append(&mut unallocated);
                     return Ok(FullPlan { plan, validator: desired.into_census(), skipped });
@@ -183,4 +186,11 @@ impl LocalState {
             [self.model(), plan.next.model()].map(|model| model.services.get(&record.service));
         next.or(current).is_none_or(|service| service.origin != Origin::Cluster)
     }
+}
+
+/// Whether a socket of the host may have one of the published ports that a plan allocates.
+fn allocates_used_port(plan: &Plan) -> bool {
+    let mut ports =
+        plan.published.iter().filter_map(|record| Some((record.listening.1, record.port?)));
+    ports.any(|(protocol, port)| !is_unused(protocol, port))
 }

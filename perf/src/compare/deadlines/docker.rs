@@ -36,10 +36,7 @@ pub(super) fn driver_calls(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Resu
     let proxy = PluginProxy::start(&timed, &plugin).map_err(|e| Error::file("bind", &timed, e))?;
     machine.run("docker network create --driver timed timed")?;
     let containers = if figures.is_quick { 20 } else { 50 };
-    // Each change of a published port reads the kernel's socket and conntrack tables, and concurrent calls wait for that.
-    for (workload, concurrency, target) in
-        [("one container at a time", 1, Some(50.0)), ("4 containers at a time", 4, None)]
-    {
+    for (workload, concurrency) in [("one container at a time", 1), ("4 containers at a time", 4)] {
         proxy.take_completed();
         let each = format!("seq {containers} | xargs -P {concurrency} -I N docker");
         machine.run(&format!(
@@ -53,7 +50,7 @@ pub(super) fn driver_calls(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Resu
         figures.add_time(
             &format!("driver calls, p99, {workload}"),
             p99(calls.iter().collect())?,
-            target,
+            Some(50.0),
         );
         figures.add_time(
             &format!("DeleteEndpoint, p99, {workload}"),
