@@ -65,6 +65,8 @@ impl Api {
         };
         if !self.change_catalog(kind, name, change).await? {
             self.update_local(kind, name, patch).await?;
+        } else if kind == Kind::Service {
+            self.wait_for_service_removals().await;
         }
         self.inspect(StatusCode::OK, kind, name)
     }
@@ -100,7 +102,10 @@ impl Api {
         if let (Kind::Endpoint | Kind::Service, Some(mut patched)) = (kind, patched) {
             self.allocate_for(kind, &mut patched).await?;
         }
-        self.daemon.borrow_mut().update(kind, name, patch)?;
+        match kind {
+            Kind::Service => outcome(graceful::update_service(&self.daemon, name, patch)).await?,
+            _ => self.daemon.borrow_mut().update(kind, name, patch)?,
+        }
         if let Err(error) = self.transfer_to_cluster(kind, name).await {
             tracing::warn!(name, %error, "the service still belongs to this host");
         }

@@ -1,4 +1,4 @@
-//! Changes that remove services, and first wait until the ends of their connections are reset.
+//! Changes that remove services or their ports, and first wait until the ends of their connections are reset.
 //!
 //! Each runs as a task of the current [`LocalSet`](tokio::task::LocalSet), so it completes even if
 //! its handle is dropped. Its result is `None` if the daemon has stopped or been upgraded meanwhile.
@@ -8,9 +8,13 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use config::Config;
+use model::Stored;
+use serde_json::Value;
+use switch::compile::NextServices;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep_until;
 
+use crate::port_conflicts::check_ports;
 use crate::{Daemon, Error, Kind, Reloaded};
 
 /// A change that is in progress.
@@ -20,30 +24,55 @@ pub type Pending<T> = JoinHandle<Option<Result<T, Error>>>;
 pub fn remove_service(daemon: &Rc<RefCell<Daemon>>, name: &str) -> Pending<()> {
     let name = name.to_owned();
     let is_removable = daemon.borrow().editable_body(Kind::Service, &name).is_ok();
-    let services = is_removable.then(|| name.clone()).into_iter().collect();
+    let services = is_removable.then(|| (name.clone(), None)).into_iter().collect();
     after_closing(daemon, services, move |daemon| daemon.remove(Kind::Service, &name))
+}
+
+/// [`Daemon::update`] for a service.
+pub fn update_service(daemon: &Rc<RefCell<Daemon>>, name: &str, patch: Value) -> Pending<()> {
+    let next = service_with_fewer_ports(&daemon.borrow(), name, &patch);
+    let name = name.to_owned();
+    let services = next.map(|next| (name.clone(), Some(next))).into_iter().collect();
+    after_closing(daemon, services, move |daemon| daemon.update(Kind::Service, &name, patch))
 }
 
 /// [`reload`](crate::reload::reload).
 pub fn reload(daemon: &Rc<RefCell<Daemon>>) -> Pending<Reloaded> {
-    let services = services_removed_by_file(&daemon.borrow()).unwrap_or_default();
+    let services = services_closed_by_file(&daemon.borrow()).unwrap_or_default();
     after_closing(daemon, services, crate::reload::reload)
 }
 
-/// `None` if the file is invalid, or still has all of its services.
-fn services_removed_by_file(daemon: &Daemon) -> Option<BTreeSet<String>> {
+/// The patched service; `None` if the update will be refused, or keeps all ports and addresses.
+fn service_with_fewer_ports(daemon: &Daemon, name: &str, patch: &Value) -> Option<config::Service> {
+    ["ports", "vip", "mode"].into_iter().find_map(|key| patch.get(key))?;
+    let Daemon { local, cluster, .. } = daemon;
+    let mut body = daemon.editable_body(Kind::Service, name).ok()?.clone();
+    Kind::Service.patch(&mut body, patch.clone()).ok()?;
+    cluster.shared().allocate_vip(local, &mut body).ok()?;
+    let next = config::Service::from_json(body.clone()).ok();
+    let next = next.filter(|next| local.switch().loses_ports(next))?;
+    let object = Stored::Service(body);
+    check_ports(local.model(), &object).ok()?;
+    local.check_plan(&cluster.state, Kind::Service, name, object).ok().map(|()| next)
+}
+
+/// `None` if the file is invalid, or still has all of its services with their ports.
+fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
     let Daemon { path, local, cluster, .. } = daemon;
     local.config().services.first()?;
     let (config, routings) = Config::load_with_routing(path).ok()?;
     let names: BTreeSet<_> = config.services.iter().map(|service| &service.name).collect();
-    local.config().services.iter().find(|service| !names.contains(&service.name))?;
+    let removes = local.config().services.iter().any(|service| !names.contains(&service.name));
+    if !removes && !config.services.iter().any(|service| local.switch().loses_ports(service)) {
+        return None;
+    }
     let objects = cluster.objects_for(local, &config);
-    local.services_removed_by(&cluster.state, &config, &routings, &objects)
+    local.services_closed_by(&cluster.state, &config, &routings, &objects)
 }
 
 fn after_closing<T: 'static>(
     daemon: &Rc<RefCell<Daemon>>,
-    services: BTreeSet<String>,
+    services: NextServices,
     change: impl FnOnce(&mut Daemon) -> Result<T, Error> + 'static,
 ) -> Pending<T> {
     let daemon = Rc::downgrade(daemon);
@@ -57,7 +86,7 @@ fn after_closing<T: 'static>(
         let daemon = running()?;
         let daemon = &mut *daemon.borrow_mut();
         let result = change(daemon);
-        daemon.local.reopen_services(&services);
+        daemon.local.reopen_services(&services.into_keys().collect());
         Some(result)
     })
 }

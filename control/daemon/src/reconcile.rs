@@ -9,7 +9,7 @@ mod objects;
 pub(crate) mod records;
 mod restore;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
@@ -21,6 +21,7 @@ use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use model::store::Store;
 use model::{Change, Inventory, Model, Skipped, Stored};
+use switch::compile::NextServices;
 use switch::sa::static_keys::StaticSa;
 use switch::{Switch, SwitchError};
 
@@ -139,18 +140,22 @@ impl LocalState {
         Ok(())
     }
 
-    /// The services that [`apply_config`](Self::apply_config) would remove; `None` if it would fail.
-    pub(crate) fn services_removed_by(
+    /// The services that [`apply_config`](Self::apply_config) would remove or take ports from; `None` if it would fail.
+    pub(crate) fn services_closed_by(
         &self,
         cluster: &impl ClusterHooks,
         config: &Config,
         routings: &Routings,
         objects: &ObjectMap,
-    ) -> Option<BTreeSet<String>> {
+    ) -> Option<NextServices> {
         StaticSa::load(config, self.switch.cores().len()).ok()?;
         let next = self.plan_all(cluster, config, routings, objects.values()).ok()?.plan.next;
-        let names = self.model().services.keys();
-        Some(names.filter(|name| !next.model().services.contains_key(*name)).cloned().collect())
+        let closed = self.model().services.keys().filter_map(|name| {
+            let spec = next.model().services.get(name).map(|service| &*service.spec);
+            spec.is_none_or(|spec| self.switch.loses_ports(spec))
+                .then(|| (name.clone(), spec.cloned()))
+        });
+        Some(closed.collect())
     }
 
     /// Applies a reloaded file together with `objects`. Returns the changes and the skipped objects.

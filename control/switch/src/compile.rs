@@ -30,6 +30,8 @@ use crate::adjacency::{PeerPaths, Rerouted};
 
 pub use egress_nat::update_direct_egress;
 pub(crate) use host::{dnat_target, slot, update_routes as update_host_routes};
+pub use services::NextServices;
+pub(crate) use services::{close_lost_ports, loses_ports};
 pub use snooping::apply as listen;
 
 /// Ports whose numbers differ by a multiple of this share one [`SENDER_LIMIT`].
@@ -54,7 +56,7 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
         overlay::add_remote(&mut tables, remote);
     }
     for network in model.networks.values() {
-        services::put(&mut tables, model, network, |_| true);
+        services::put(&mut tables, model, network, &NextServices::new(), |_| true);
     }
     services::publish(&mut tables, model);
     egress_nat::put(&mut tables, model, paths);

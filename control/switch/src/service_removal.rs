@@ -1,11 +1,12 @@
-//! Resets a service's connections ahead of its removal, so that the caller can wait for their ends
-//! without blocking the control thread. [`Switch::carry_out`] blocks for the connections that remain.
+//! Resets the connections of a service, or of some of its ports, ahead of their removal. The caller can then wait for
+//! their ends without blocking the control thread. [`Switch::carry_out`] blocks for the connections that remain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pipelines::tables::conntrack::{Connection, Phase};
 
+use crate::compile::NextServices;
 use crate::plane::connections::{RESET_TIMEOUT, RETRY_DELAY};
 use crate::{Switch, SwitchError, compile};
 
@@ -19,21 +20,35 @@ impl AbortedConnections {
 }
 
 impl Switch {
-    /// Aborts the connections of services. If any of them needs a reset, the services refuse new ones
-    /// until [`Switch::reopen_services`].
+    /// Whether the service of this name has a port or an address that `next` lacks.
+    pub fn loses_ports(&self, next: &config::Service) -> bool {
+        let service = self.inventory.model().services.get(&next.name);
+        service.is_some_and(|service| compile::loses_ports(service, next))
+    }
+
+    /// Aborts the connections of the services and ports that are about to be removed. If any of them
+    /// needs a reset, they refuse new ones until [`Switch::reopen_services`].
     pub fn close_services(
         &mut self,
-        names: &BTreeSet<String>,
+        services: &NextServices,
     ) -> Result<AbortedConnections, SwitchError> {
-        let Some(plan) = self.inventory.close_services(names) else {
-            return Ok(AbortedConnections(Vec::new()));
-        };
-        let next =
-            compile::apply(&self.plane.tables(), &plan.changes, plan.next.model(), self.ways());
-        let aborted = self.plane.abort_connections(&next);
-        if !aborted.is_empty() {
-            self.health.closed.extend(names.iter().cloned());
-            self.carry_out(plan)?;
+        let mut aborted = Vec::new();
+        let removed = services.iter().filter(|(_, next)| next.is_none());
+        let removed: BTreeSet<_> = removed.map(|(name, _)| name.clone()).collect();
+        if let Some(plan) = self.inventory.close_services(&removed) {
+            let next =
+                compile::apply(&self.plane.tables(), &plan.changes, plan.next.model(), self.ways());
+            aborted = self.plane.abort_connections(&next);
+            if !aborted.is_empty() {
+                self.health.closed.extend(removed);
+                self.carry_out(plan)?;
+            }
+        }
+        if services.values().any(Option::is_some) {
+            let next =
+                compile::close_lost_ports(&self.plane.tables(), self.inventory.model(), services);
+            aborted.extend(self.plane.abort_connections(&next));
+            self.plane.publish(next)?;
         }
         Ok(AbortedConnections(aborted))
     }
@@ -48,6 +63,13 @@ impl Switch {
         let closed =
             names.iter().filter(|name| self.health.closed.remove(*name)).cloned().collect();
         let plan = self.inventory.judge(&closed, |_, _| Some(false));
-        self.carry_out_if_any(plan)
+        self.carry_out_if_any(plan)?;
+        let (tables, reopened) =
+            (self.plane.tables(), names.iter().map(|name| (name.clone(), None)));
+        let next = compile::close_lost_ports(&tables, self.inventory.model(), &reopened.collect());
+        if next.served != tables.served {
+            self.plane.publish(next)?;
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The API stays available while a service that has connections is removed.
+//! The API stays available while a service or a port that has connections is removed.
 
 use tests::prelude::*;
 
@@ -12,22 +12,25 @@ const ATTEMPTS: usize = 5;
 fn requests_are_answered_during_a_removal_by_the_api() {
     let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
     let backend = bed.plan().addresses(1)[0];
-    let create =
-        format!("service create front --network web --vip {VIP} --port 80 --backend {backend}");
-    check_removal(&mut bed, |bed| _ = bed.on(0).run(&create), "service rm front");
+    check_removals_by_commands(&mut bed, &format!("--network web --backend {backend}"));
 }
 
 #[test]
 fn requests_are_answered_during_a_removal_by_a_reload() {
     let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
     let backends = [json!({ "address": bed.plan().addresses(1)[0] })];
-    let keys = json!({ "vip": [VIP], "ports": [{ "target": 80 }], "backends": backends });
-    let create = |bed: &mut Testbed<Overlay>| {
-        bed.configure(0, |text| text + &service_table("front", keys.clone()));
-        bed.on(0).run("reload");
-        bed.configure(0, |text| text);
+    let service = |ports: &[u16]| {
+        let ports = Vec::from_iter(ports.iter().map(|port| json!({ "target": port })));
+        service_table("front", json!({ "vip": [VIP], "ports": ports, "backends": backends }))
     };
-    check_removal(&mut bed, create, "reload");
+    for remainder in [String::new(), service(&[81])] {
+        let create = |bed: &mut Testbed<Overlay>| {
+            bed.configure(0, |text| text + &service(&[80, 81]));
+            bed.on(0).run("reload");
+            bed.configure(0, |text| text + &remainder);
+        };
+        check_removal(&mut bed, create, "reload");
+    }
 }
 
 #[test]
@@ -36,28 +39,49 @@ fn requests_are_answered_during_a_removal_by_the_cluster() {
     bed.on(0).run("network create app --driver overlay --subnet 10.200.1.0/24");
     wait_for_network(&bed, 0, "app");
     [0, 1].into_iter().for_each(|container| _ = add_endpoint(&bed, 0, container, "app"));
-    let create =
-        format!("service create front --network app --vip {VIP} --port 80 --backend app-1");
-    check_removal(&mut bed, |bed| _ = bed.on(0).run(&create), "service rm front");
+    check_removals_by_commands(&mut bed, "--network app --backend app-1");
 }
 
-/// `create` defines a service with the backend container 1, and the command `remove` removes it.
+fn check_removals_by_commands(bed: &mut Testbed<Overlay>, flags: &str) {
+    let create = format!("service create front --vip {VIP} --port 80 --port 81 {flags}");
+    check_removal(bed, |bed| _ = bed.on(0).run(&create), "service rm front");
+    bed.on(0).run(&create);
+    let restore = |bed: &mut Testbed<Overlay>| {
+        bed.on(0).run("service update front --port 80 --port 81");
+    };
+    check_removal(bed, restore, "service update front --port 81");
+}
+
+/// `create` defines a service with the backend container 1 and the ports 80 and 81. The command
+/// `remove` removes it, or its port 80.
 fn check_removal(bed: &mut Testbed<Overlay>, create: impl Fn(&mut Testbed<Overlay>), remove: &str) {
-    let listener = bed.container(1).listen(("::", 80));
+    let listeners = [80, 81].map(|port| bed.container(1).listen(("::", port)));
     let is_answered_during_removal = |_| {
         create(bed);
-        let (heddle, connect) = (bed.on(0), || connect(bed.container(0), (VIP, 80)));
-        let ends = [eventually("the service", || connect().ok()), listener.accept().unwrap().0];
+        let (heddle, connect) = (bed.on(0), |port| connect(bed.container(0), (VIP, port)));
+        let [ends, [mut other_client, mut other_backend]] = [0, 1].map(|index| {
+            let client = eventually("the service", || connect(80 + index).ok());
+            [client, listeners[usize::from(index)].accept().unwrap().0]
+        });
+        let ports = || {
+            let service = heddle.request("GET", "/v1/services/front", "");
+            service.map_or(0, |service| service["ports"].as_array().unwrap().len())
+        };
         let is_answered = thread::scope(|scope| {
             scope.spawn(|| heddle.run(remove));
             for mut end in ends {
                 end.set_read_timeout(Some(TIMEOUT)).unwrap();
                 assert_eq!(end.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
             }
-            assert!(connect().is_err(), "a closed service accepts a connection");
-            heddle.request("GET", "/v1/services/front", "").is_ok()
+            assert!(connect(80).is_err(), "a closed port accepts a connection");
+            ports() == 2
         });
-        assert!(heddle.rows("services").is_empty());
+        if !heddle.rows("services").is_empty() {
+            assert_eq!(ports(), 1);
+            other_client.write_all(b"?").unwrap();
+            other_backend.set_read_timeout(Some(TIMEOUT)).unwrap();
+            other_backend.read_exact(&mut [0]).expect("the remaining port keeps its connection");
+        }
         is_answered
     };
     assert!((0..ATTEMPTS).any(is_answered_during_removal));

@@ -95,11 +95,13 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
 }
 
 #[test]
-fn both_ends_are_reset_when_a_service_is_removed() {
-    for backend in [1, 2] {
+fn both_ends_are_reset_when_a_service_or_its_port_is_removed() {
+    for (backend, keeps_service) in [(1, false), (2, false), (2, true)] {
         let mut setup = ServiceSetup::start(backend, "", "");
         let connections = setup.connect();
-        setup.replace("");
+        let other_port = setup.service.replace("target = 80", "target = 81");
+        assert_ne!(other_port, setup.service);
+        setup.replace(if keeps_service { &other_port } else { "" });
         expect_resets(connections);
     }
 }

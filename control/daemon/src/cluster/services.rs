@@ -18,6 +18,7 @@ use config::service::{BackendTarget, PortClaims, protocol_name};
 use config::{Config, Problem};
 use model::{Desired, Model, Origin, Service, Stored};
 use serde_json::{Value, json};
+use switch::compile::NextServices;
 
 use super::catalog::{CLUSTER_OWNER, is_defined};
 use super::defined_services::is_same_service;
@@ -49,7 +50,7 @@ pub(super) struct RemoteServices {
     duplicates: BTreeSet<String>,
     /// The services whose records have changed and are not applied yet.
     pending: BTreeSet<(HostId, String)>,
-    /// The services that were last closed for their removal.
+    /// The services that were last closed for their removal, or for that of ports.
     closed: BTreeSet<String>,
     /// Those of them whose connections are being reset, with the time of the next step.
     pub(super) closing: BTreeMap<String, Instant>,
@@ -249,13 +250,14 @@ impl RemoteServices {
             advertised.range((name.to_owned(), 0)..=(name.to_owned(), u32::MAX)).collect();
         match advertised[..] {
             [] => {
-                let withdrawn = self.applied.contains_key(name).then(|| name.to_owned());
-                self.withdraw(local, state, withdrawn.into_iter().collect());
+                let withdrawn = self.applied.contains_key(name).then(|| (name.to_owned(), None));
+                self.withdraw(local, state, &withdrawn.into_iter().collect());
                 // A full resolution takes care of other changes while the service stays.
                 self.closing.is_empty().then_some(())
             }
             [((_, vni), Ok(service))] => {
-                let service = localized(local.model(), service, &member.name, *vni)?;
+                let service = localized(local.model(), service, &member.name, *vni);
+                let service = service.filter(|service| !local.switch().loses_ports(service))?;
                 self.put_service(local, state, service).ok()
             }
             _ => None,
@@ -268,8 +270,12 @@ impl RemoteServices {
         let local_services = services.filter_map(|service| resolved_spec(service)).collect();
         let ConflictResolution { accepted, mut excluded, duplicates, .. } =
             self.resolve_conflicts(local, state, local_services);
-        let withdrawn: BTreeSet<_> =
-            self.applied.keys().filter(|&name| !accepted.contains_key(name)).cloned().collect();
+        let withdrawn = self.applied.keys().filter_map(|name| {
+            let next = accepted.get(name);
+            let is_closed = next.is_none_or(|next| local.switch().loses_ports(next));
+            is_closed.then(|| (name.clone(), next.cloned()))
+        });
+        let withdrawn: NextServices = withdrawn.collect();
         if self.differences(&accepted) > MAX_INCREMENTAL_CHANGES {
             self.close(local, &withdrawn);
             if !self.closing.is_empty() {
@@ -282,8 +288,11 @@ impl RemoteServices {
                 self.reload_applied(local.objects());
             }
         }
-        self.withdraw(local, state, withdrawn);
+        self.withdraw(local, state, &withdrawn);
         for (name, service) in accepted {
+            if self.closing.contains_key(&name) {
+                continue;
+            }
             let title = service.title();
             let Err(error) = self.put_service(local, state, service) else { continue };
             if !self.closing.is_empty() {
@@ -303,24 +312,35 @@ impl RemoteServices {
         (self.duplicates, self.needs_full_resolution) = (duplicates, false);
     }
 
-    /// Removes those of the `withdrawn` services whose connections have been reset.
+    /// Removes or replaces those of the `withdrawn` services whose connections have been reset.
     fn withdraw(
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
-        mut withdrawn: BTreeSet<String>,
+        withdrawn: &NextServices,
     ) {
-        self.close(local, &withdrawn);
-        withdrawn.retain(|name| !self.closing.contains_key(name));
-        withdrawn.iter().for_each(|name| self.remove_service(local, state, name));
-        local.reopen_services(&withdrawn);
-        self.closed = &self.closed - &withdrawn;
+        self.close(local, withdrawn);
+        let mut finished = BTreeSet::new();
+        for (name, next) in withdrawn {
+            if self.closing.contains_key(name) {
+                continue;
+            }
+            match next {
+                None => self.remove_service(local, state, name),
+                // The caller repeats this, and handles its error.
+                Some(next) => _ = self.put_service(local, state, next.clone()),
+            }
+            finished.insert(name.clone());
+        }
+        local.reopen_services(&finished);
+        self.closed = &self.closed - &finished;
     }
 
-    /// Resets the connections of the `withdrawn` services, and reopens those that have returned.
-    fn close(&mut self, local: &mut LocalState, withdrawn: &BTreeSet<String>) {
-        local.reopen_services(&(&self.closed - withdrawn));
-        (self.closed, self.closing) = (withdrawn.clone(), local.close_services(withdrawn));
+    /// Resets the connections of the `withdrawn` services or ports, and reopens those that have returned.
+    fn close(&mut self, local: &mut LocalState, withdrawn: &NextServices) {
+        let names = withdrawn.keys().cloned().collect();
+        local.reopen_services(&(&self.closed - &names));
+        (self.closed, self.closing) = (names, local.close_services(withdrawn));
     }
 
     fn put_service(

@@ -1,11 +1,12 @@
-//! Resets the connections of services ahead of their removal, without blocking the control thread.
+//! Resets the connections of services and their ports ahead of their removal, without blocking the control thread.
 //! The API, a reload and the cluster all call [`LocalState::close_services`] until nothing waits, then
-//! remove the services, and then call [`LocalState::reopen_services`].
+//! make the change, and then call [`LocalState::reopen_services`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use switch::AbortedConnections;
+use switch::compile::NextServices;
 
 use super::LocalState;
 
@@ -21,16 +22,16 @@ pub(super) struct ClosedServices {
 
 impl LocalState {
     /// Closes those of the services that are open, and sends the reset probes that are due. Returns
-    /// the services that cannot be removed yet, each with the time to call this again.
-    pub(crate) fn close_services(&mut self, names: &BTreeSet<String>) -> BTreeMap<String, Instant> {
-        let is_open =
-            |name: &&String| !self.closed.iter().any(|closed| closed.names.contains(*name));
-        let open = names.iter().filter(is_open).cloned().collect();
+    /// the services that cannot be changed yet, each with the time to call this again.
+    pub(crate) fn close_services(&mut self, services: &NextServices) -> BTreeMap<String, Instant> {
+        let mut open = services.clone();
+        open.retain(|name, _| !self.closed.iter().any(|closed| closed.names.contains(name)));
         let result = self.switch.close_services(&open);
         let now = Instant::now();
         // After an error, the removal fails too.
         if let Ok(aborted) = self.exit_on_error(result) {
-            self.closed.push(ClosedServices { names: open, aborted, rounds: 0, due: Some(now) });
+            let names = open.into_keys().collect();
+            self.closed.push(ClosedServices { names, aborted, rounds: 0, due: Some(now) });
         }
         let mut waiting = BTreeMap::new();
         for closed in &mut self.closed {
@@ -41,12 +42,13 @@ impl LocalState {
                 closed.rounds += 1;
             }
             let Some(due) = closed.due else { continue };
-            waiting.extend(closed.names.intersection(names).map(|name| (name.clone(), due)));
+            let names = closed.names.iter().filter(|name| services.contains_key(*name));
+            waiting.extend(names.map(|name| (name.clone(), due)));
         }
         waiting
     }
 
-    /// Ends [`close_services`](Self::close_services), whether or not the services have been removed.
+    /// Ends [`close_services`](Self::close_services), whether or not the services have been changed.
     pub(crate) fn reopen_services(&mut self, names: &BTreeSet<String>) {
         self.closed.iter_mut().for_each(|closed| closed.names.retain(|name| !names.contains(name)));
         self.closed.retain(|closed| !closed.names.is_empty());

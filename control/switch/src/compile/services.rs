@@ -2,11 +2,13 @@
 //! backends.
 
 use std::cell::RefCell;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use config::BalancingPolicy;
+use config::service::BackendTarget;
 use config::units::Interval;
 use dataplane::ids::PortId;
 use dataplane::wire::protocol;
@@ -21,6 +23,9 @@ use super::backends::backends;
 use super::host::slot;
 use super::{overlay, seconds};
 use crate::adjacency::PeerPaths;
+
+/// The next version of each service that is about to change; `None` if it will be removed.
+pub type NextServices = BTreeMap<String, Option<config::Service>>;
 
 /// Recompiles the services that have changed, or whose backends or networks have.
 pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, paths: &PeerPaths) {
@@ -41,7 +46,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     for &name in affected_networks.union(&rebuilt_networks) {
         let Some(network) = model.networks.get(name) else { continue };
         let is_rebuilt = rebuilt_networks.contains(name);
-        put(tables, model, network, |service| {
+        put(tables, model, network, &NextServices::new(), |service| {
             is_rebuilt || changed_names.contains(&service.spec.name)
         });
     }
@@ -52,6 +57,50 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
         // Every peer shares the networks with published ports.
         overlay::put_underlay(tables, model, paths);
     }
+}
+
+/// Recompiles services. Their listeners and published ports that a next version lacks get no backends.
+pub(crate) fn close_lost_ports(tables: &Tables, model: &Model, next: &NextServices) -> Tables {
+    let mut tables = tables.clone();
+    let services = next.keys().filter_map(|name| model.services.get(name));
+    let networks: BTreeSet<_> = services.map(|service| &service.spec.network).collect();
+    for network in networks.into_iter().filter_map(|name| model.networks.get(name)) {
+        put(&mut tables, model, network, next, |service| next.contains_key(&service.spec.name));
+    }
+    tables
+}
+
+/// Whether `next` lacks one of a service's listeners or published ports.
+pub(crate) fn loses_ports(service: &model::Service, next: &config::Service) -> bool {
+    let is_lost = |port: &ListenerConfig| {
+        service.vips.iter().any(|vip| !has_listener(next, *vip, port))
+            || port.published.is_some() && !has_published(next, port)
+    };
+    let old = &service.spec;
+    (&old.ports, &old.vips, old.mode) != (&next.ports, &next.vips, next.mode)
+        && service.ports.iter().any(is_lost)
+}
+
+/// Whether a service may serve any of the ports of `old` at this address.
+fn has_listener(service: &config::Service, vip: IpAddr, old: &ListenerConfig) -> bool {
+    let has_port =
+        |new: &ListenerConfig| new.protocol == old.protocol && overlap(new.ports(), old.ports());
+    (service.is_allocated() || service.vips.contains(&vip)) && service.ports.iter().any(has_port)
+}
+
+/// Whether a service may send any of the published ports of `old` to the same ports of its backends.
+fn has_published(service: &config::Service, old: &ListenerConfig) -> bool {
+    let mut targets = service.backends.iter().map(|backend| &backend.place);
+    let has_fixed_port = targets.any(|target| matches!(target, BackendTarget::Address(_, Some(_))));
+    service.ports.iter().any(|new| {
+        (new.protocol, new.published.map(slot)) == (old.protocol, old.published.map(slot))
+            && new.published_ports().zip(old.published_ports()).is_none_or(|(a, b)| overlap(a, b))
+            && (has_fixed_port || overlap(new.ports(), old.ports()))
+    })
+}
+
+fn overlap(first: RangeInclusive<u16>, second: RangeInclusive<u16>) -> bool {
+    first.start() <= second.end() && second.start() <= first.end()
 }
 
 /// Maps published ports to their services' networks. Returns whether the mapping has changed.
@@ -115,6 +164,7 @@ pub(super) fn put<'m>(
     tables: &mut Tables,
     model: &'m Model,
     network: &Network,
+    next_services: &NextServices,
     may_differ: impl Fn(&model::Service) -> bool,
 ) {
     let all_services = || model.services_of(network.id);
@@ -127,14 +177,17 @@ pub(super) fn put<'m>(
     let (had_services, old_table) = (old_table.is_some(), old_table.unwrap_or_default());
     // The ports of a service share their Maglev rings.
     let rings = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
+    let next = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
     let compile = |service: &'m model::Service,
                    port: &ListenerConfig,
                    (is_v4, first_port, is_local),
+                   is_open: bool,
                    previous: PreviousService| {
         if let Some(previous) = previous.filter(|_| !may_differ(service)) {
             return Arc::clone(previous);
         }
-        let backends = backends(model, service, is_v4, port.port, is_local);
+        let backends =
+            if is_open { backends(model, service, is_v4, port.port, is_local) } else { Vec::new() };
         let settings = settings(&service.spec.sharing, port.protocol);
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
         let mut rings = rings.borrow_mut();
@@ -155,15 +208,18 @@ pub(super) fn put<'m>(
             let socket = Socket { address: vip.into(), port: port.port };
             let listener = Listener { protocol: port.protocol, socket };
             let previous = old_table.find(listener);
-            (listener, compile(service, port, (vip.is_ipv4(), port.port, false), previous))
+            let is_open = next(service).is_none_or(|next| has_listener(next, vip, port));
+            (listener, compile(service, port, (vip.is_ipv4(), port.port, false), is_open, previous))
         })
     });
     let published = ports().flat_map(|(service, port)| {
         let is_local = port.published.is_some_and(|published| published.is_local);
+        let is_open = next(service).is_none_or(|next| has_published(next, port));
         let (compile, old_table) = (&compile, &old_table);
         first_frontends(port).map(move |frontend| {
             let previous = old_table.published(frontend);
-            (frontend, compile(service, port, (frontend.is_v4, frontend.port, is_local), previous))
+            let scope = (frontend.is_v4, frontend.port, is_local);
+            (frontend, compile(service, port, scope, is_open, previous))
         })
     });
     let frontends = ports().flat_map(|(service, port)| {
