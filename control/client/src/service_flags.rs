@@ -1,6 +1,7 @@
 //! The flags of `heddle service create`, which the labels of swarm services use too.
 
 use clap::{Args, Parser};
+use config::container::label_alias;
 use config::service::{BackendTarget, short_port};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -47,8 +48,9 @@ pub struct ServiceKeys {
         value_parser = parse_port
     )]
     pub port: Vec<Value>,
-    /// A backend: an endpoint name, or an address with an optional port, and an optional weight, as
-    /// in 10.0.9.66:8000,weight=2. Repeatable; replaces all existing backends.
+    /// A backend: an endpoint's name or alias, a label of containers such as app=web, or an address
+    /// with an optional port, and an optional weight, as in 10.0.9.66:8000,weight=2.
+    /// Repeatable; replaces all existing backends.
     #[arg(long, value_name = "BACKEND", value_parser = parse_backend)]
     pub backend: Vec<Backend>,
     /// Add a backend or change its weight; repeatable.
@@ -79,9 +81,11 @@ impl ServiceKeys {
 
     /// All backends as a list, or those that change as a table.
     fn backends(&self) -> Option<Value> {
-        let removed = self.backend_rm.iter().map(|name| (name.clone(), Value::Null));
-        let added =
-            self.backend_add.iter().map(|backend| (backend.name.clone(), json!(backend.keys)));
+        let removed = self.backend_rm.iter().map(|name| (backend_name(name), Value::Null));
+        let added = self
+            .backend_add
+            .iter()
+            .map(|backend| (backend_name(&backend.name), json!(backend.keys)));
         let changes: Map<String, Value> = removed.chain(added).collect();
         if !changes.is_empty() {
             return Some(changes.into());
@@ -93,7 +97,7 @@ impl ServiceKeys {
 /// A backend's name and its other keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
-    /// An endpoint's name, or an address.
+    /// An endpoint's name, a label, or an address.
     pub name: String,
     /// The backend's other keys, in the API's format.
     pub keys: Map<String, Value>,
@@ -106,9 +110,14 @@ impl Backend {
             BackendTarget::Address(..) => "address",
         };
         let mut keys = self.keys.clone();
-        keys.insert(key.to_owned(), self.name.as_str().into());
+        keys.insert(key.to_owned(), backend_name(&self.name).into());
         keys.into()
     }
+}
+
+/// The API's name for a backend, in which a label is its alias.
+fn backend_name(text: &str) -> String {
+    text.split_once('=').map_or_else(|| text.to_owned(), |(key, value)| label_alias(key, value))
 }
 
 /// Parses flags of `heddle service create`, given without their dashes, into the keys of a service.

@@ -1,5 +1,7 @@
 //! Container names. The plug-ins name an endpoint after an ID, and give it its container's name as
-//! the first alias, so that the name is stored and replicated with the endpoint.
+//! the first alias, so that the name is stored and replicated with the endpoint. A container's labels are aliases too.
+
+use base::hash::fnv1a;
 
 use crate::document::values::{MAX_NAME_LEN, is_name};
 
@@ -12,6 +14,24 @@ const ID_LEN: usize = 12;
 const POD_SUFFIX: &str = ".pod";
 /// The end of a pod's name that is never cut, because it distinguishes replicas.
 const POD_TAIL_LEN: usize = 8;
+/// Marks the alias of a label. No host name has an underscore.
+const LABEL_SUFFIX: &str = "._label";
+
+/// The alias by which services select the containers with a label: `VALUE.KEY._label`. If that is
+/// ambiguous or no valid name, a hash stands for the label. It must be the same in every version.
+pub fn label_alias(key: &str, value: &str) -> String {
+    let alias = format!("{value}.{key}{LABEL_SUFFIX}");
+    if is_name(&alias) && !value.contains('.') {
+        return alias;
+    }
+    format!("{:016x}{LABEL_SUFFIX}", fnv1a(format!("{key}={value}").bytes()))
+}
+
+/// Whether an alias stands for a label. It is then no DNS name, and is replicated only while a
+/// service selects it.
+pub fn is_label(alias: &str) -> bool {
+    alias.ends_with(LABEL_SUFFIX)
+}
 
 /// The alias of a pod: `NAME.NAMESPACE.pod`. One that would be too long loses the middle of the name,
 /// and the end of a long namespace.
@@ -34,7 +54,7 @@ pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
     let is_generated = PREFIXES.iter().any(|prefix| endpoint.starts_with(prefix))
         && id.len() >= ID_LEN
         && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let alias = aliases.first().filter(|_| is_generated)?;
+    let alias = aliases.first().filter(|alias| is_generated && !is_label(alias))?;
     let pod = alias.strip_suffix(POD_SUFFIX).and_then(|pod| pod.rsplit_once('.'));
     Some(pod.map_or_else(|| alias.clone(), |(name, namespace)| format!("{namespace}/{name}")))
 }
@@ -42,6 +62,20 @@ pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn different_labels_have_different_valid_aliases() {
+        assert_eq!(label_alias("a.b", "c"), "c.a.b._label");
+        assert_eq!(label_alias("b", "c.a"), "79a58310db3b1084._label");
+        let long = "v".repeat(67);
+        for (key, value) in
+            [("app", ""), ("", "web"), ("kubernetes.io/os", "linux"), ("app", &long)]
+        {
+            let alias = label_alias(key, value);
+            assert!(is_name(&alias) && is_label(&alias), "{alias}");
+            assert_ne!(alias, label_alias(key, &format!("{value}x")));
+        }
+    }
 
     #[test]
     fn a_pod_keeps_its_namespace_and_both_ends_of_its_name() {

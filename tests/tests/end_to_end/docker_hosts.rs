@@ -31,9 +31,9 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     };
     let run = "docker run -d --network net --dns 10.72.0.1";
     create(first, 0);
-    first.run(&format!("{run} --name one --label heddle.aliases=blue web"));
+    first.run(&format!("{run} --name one --label heddle.aliases=blue --label app=web web"));
     create(second, 128);
-    second.run(&format!("{run} --name two web"));
+    second.run(&format!("{run} --name two --label app=web --label example.org/version=1.2 web"));
     assert!(second.retry("docker exec two wget -qO- one").ends_with(" 10.72.0.129"));
     first.run("docker rename one uno");
     second.retry("docker exec two wget -qO- uno && ! docker exec two wget -qO- one");
@@ -46,7 +46,18 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     ));
     let servers = "for i in $(seq 20); do docker exec two wget -qO- front; done | cut -d ' ' -f 1";
     second.retry(&format!("{servers} | sort -u | wc -l | grep -x 2"));
-    first.run("! heddle show services | grep missing && heddle service rm front");
+    first.run("! heddle show services | grep missing");
+
+    for (label, count) in [("example.org/version=1.2", 1), ("app=web", 2)] {
+        first.run(&format!("heddle service update front --drain 1s --backend {label}"));
+        for (host, client) in [(first, "uno"), (second, "two")] {
+            let servers = servers.replace("two", client);
+            host.retry(&format!("{servers} | sort -u | wc -l | grep -x {count}"));
+        }
+    }
+    second.run("heddle show dns | grep uno && ! heddle show dns | grep _label");
+    check_names_in_diagnostics(second);
+    first.run("heddle service rm front");
 
     // The other engine can still use a network that one has removed.
     second.run("docker rm --force two");
@@ -54,6 +65,22 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     second.retry("! heddle network ls | grep 10.72.0.0");
     second.run("docker run --rm --network net web true && docker network rm net");
     first.retry("! heddle network ls | grep 10.72.0.0");
+}
+
+/// The host runs the container `two`, and another host runs `uno`.
+fn check_names_in_diagnostics(host: &Machine) {
+    host.spawn("ping", "docker exec two ping -i 0.1 uno");
+    for (command, name) in [
+        ("show ports", "two"),
+        ("show services", "uno"),
+        ("trace --count 1 port two", "two in docker-net-"),
+        ("explain tcp two uno:80", "two in docker-net-"),
+    ] {
+        assert_contains(&host.run(&format!("heddle {command}")), name);
+    }
+    host.run("tmux new-session -d -x 160 -y 50 'heddle top'");
+    host.retry("tmux capture-pane -p | grep '^two '");
+    host.run("tmux send-keys q");
 }
 
 /// Networks with different names, and networks without ranges.

@@ -8,6 +8,8 @@ use base::cow_map::Map;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::records::{self, DataRecord, EndpointRecord, FailingBackend, Item, LocalRecords};
 use config::Fingerprint;
+use config::container::is_label;
+use config::service::BackendTarget;
 use dataplane::ids::MacAddr;
 use model::store::DataKey;
 use model::{Endpoint, Model, Network, Origin, Service};
@@ -108,6 +110,8 @@ impl PublishedRecords {
             }
             new.and_then(|new| service(model, new)).into_iter().for_each(|new| records.put(new));
             affected_services.insert(name);
+            let selected = old.into_iter().chain(new).flat_map(|service| labelled(model, service));
+            selected.filter_map(|local| endpoint(model, local)).for_each(|new| records.put(new));
         }
         for name in affected_services {
             let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
@@ -131,13 +135,33 @@ impl PublishedRecords {
 
 fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     endpoint.station()?;
+    let mut aliases = endpoint.spec.aliases.clone();
+    if aliases.iter().any(|alias| is_label(alias)) {
+        let selected = model.backed_here(endpoint).flat_map(|service| labels(service));
+        let selected: BTreeSet<_> = selected.map(|(_, alias)| alias).collect();
+        aliases.retain(|alias| !is_label(alias) || selected.contains(alias));
+    }
     Some(Item::Endpoint(EndpointRecord {
         vni: vni_of(model, &endpoint.spec.network)?,
         name: endpoint.spec.name.clone(),
-        aliases: endpoint.spec.aliases.clone(),
+        aliases,
         addresses: endpoint.addresses.clone(),
         mac: endpoint.mac.to_string(),
     }))
+}
+
+/// The backends of a service that are labels, each with its alias.
+fn labels(service: &Service) -> impl Iterator<Item = (&BackendTarget, &String)> {
+    service.spec.backends.iter().filter_map(|backend| match &backend.place {
+        target @ BackendTarget::Endpoint(alias) if is_label(alias) => Some((target, alias)),
+        _ => None,
+    })
+}
+
+/// The local endpoints that have one of a service's labels.
+fn labelled<'m>(model: &'m Model, service: &'m Service) -> impl Iterator<Item = &'m Arc<Endpoint>> {
+    let selected = labels(service).flat_map(|(label, _)| model.with_alias(service.segment, label));
+    selected.filter_map(|(name, _)| model.endpoints.get(name))
 }
 
 fn service(model: &Model, service: &Service) -> Option<Item> {

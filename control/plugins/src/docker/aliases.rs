@@ -1,8 +1,9 @@
-//! Gives each endpoint the names of its container as aliases, which the cluster replicates. Docker
-//! does not pass them to a driver, so they come from the engine's events.
+//! Gives each endpoint the names and labels of its container as aliases, which the cluster replicates.
+//! Docker does not pass them to a driver, so they come from the engine's events.
 
 use std::collections::BTreeSet;
 
+use config::container::label_alias;
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::json;
@@ -15,6 +16,8 @@ use super::services::SyncError;
 
 /// The label of a container with further aliases, separated by commas.
 const ALIASES_LABEL: &str = "heddle.aliases";
+/// The most labels of one container that services can select, in the order of their keys.
+const MAX_LABELS: usize = 256;
 
 #[derive(Deserialize)]
 struct Aliases {
@@ -62,7 +65,7 @@ impl Driver {
         }
     }
 
-    async fn set_aliases(&self, endpoint: &str, aliases: &[&str]) -> Result<(), client::Error> {
+    async fn set_aliases(&self, endpoint: &str, aliases: &[String]) -> Result<(), client::Error> {
         let (api, path) = (self.api().await, format!("/v1/endpoints/{endpoint}"));
         let current: Aliases = serde_json::from_value(api.call(Method::GET, &path, None).await?)?;
         if current.aliases != aliases {
@@ -73,13 +76,16 @@ impl Driver {
 }
 
 /// The container's name comes first. Names that heddle does not allow are left out.
-fn aliases<'c>(container: &'c ContainerDetails, endpoint: &'c ContainerEndpoint) -> Vec<&'c str> {
+fn aliases(container: &ContainerDetails, endpoint: &ContainerEndpoint) -> Vec<String> {
     let option = endpoint.driver_opts.as_ref().and_then(|options| options.get(ALIASES_OPTION));
     let label = container.config.labels.as_ref().and_then(|labels| labels.get(ALIASES_LABEL));
     let lists = option.into_iter().chain(label).flat_map(|list| list.split(',')).map(str::trim);
     let network_aliases = endpoint.aliases.iter().flatten().map(String::as_str);
     let names =
         [container.name.trim_start_matches('/')].into_iter().chain(network_aliases).chain(lists);
+    let labels = container.config.labels.iter().flatten().take(MAX_LABELS);
+    let aliases =
+        names.map(str::to_owned).chain(labels.map(|(key, value)| label_alias(key, value)));
     let mut seen = BTreeSet::new();
-    names.filter(|name| config::is_name(name) && seen.insert(*name)).collect()
+    aliases.filter(|alias| config::is_name(alias) && seen.insert(alias.clone())).collect()
 }

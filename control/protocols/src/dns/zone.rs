@@ -358,6 +358,7 @@ impl NameOwner {
             Self::Endpoint(endpoint) => (Some(&endpoint.spec.name), &endpoint.spec.aliases),
             Self::Remote(remote) => (remote.spec.name.as_ref(), &remote.spec.aliases),
         };
+        let aliases = aliases.iter().filter(|alias| !config::container::is_label(alias));
         name.into_iter().chain(aliases).map(|name| name.to_ascii_lowercase()).collect()
     }
 

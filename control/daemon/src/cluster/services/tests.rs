@@ -164,6 +164,27 @@ fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
 }
 
 #[test]
+fn label_is_replicated_only_while_a_service_selects_it() {
+    let aliases = "aliases = [\"db\", \"web.app._label\", \"x.secret._label\"]";
+    let (mut first, mut second) = (host(1), member(2, &(file(2) + aliases)));
+    let published =
+        |node: &TestDaemon| published_records(node).endpoints().next().unwrap().aliases.clone();
+    assert_eq!(published(&second), ["db"]);
+    let service = json!({
+        "name": "frontend", "network": "far", "ports": [{ "target": 80 }], "vip": "10.9.0.200",
+        "backends": [{ "endpoint": "web.app._label" }],
+    });
+    first.add(Kind::Service, service);
+    replicate(&mut second, 1, &first);
+    assert_eq!(published(&second), ["db", "web.app._label"]);
+    replicate(&mut first, 2, &second);
+    assert_eq!([backends(&first), backends(&second)], [["1 10.9.0.20"]; 2]);
+    first.daemon.remove(Kind::Service, "frontend").unwrap();
+    replicate(&mut second, 1, &first);
+    assert_eq!(published(&second), ["db"]);
+}
+
+#[test]
 fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     let [mut first, mut second] = [1, 2].map(host);
     let service = json!({
