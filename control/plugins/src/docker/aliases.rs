@@ -1,16 +1,17 @@
 //! Gives each endpoint the names and labels of its container as aliases, which the cluster replicates.
 //! Docker does not pass them to a driver, so they come from the engine's events.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+use std::time::Duration;
 
 use config::container::label_alias;
 use hyper::Method;
-use serde::Deserialize;
 use serde_json::json;
 
 use super::driver::{Driver, object_name};
-use super::engine::{Engine, EngineError};
-use super::engine_objects::{Container, ContainerDetails, ContainerEndpoint, Event};
+use super::engine::{Engine, EngineError, within};
+use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event};
 use super::options::ALIASES_OPTION;
 use super::services::SyncError;
 
@@ -19,9 +20,20 @@ const ALIASES_LABEL: &str = "heddle.aliases";
 /// The most labels of one container that services can select, in the order of their keys.
 const MAX_LABELS: usize = 256;
 
-#[derive(Deserialize)]
-struct Aliases {
-    aliases: Vec<String>,
+/// The names of the running containers of the engine at `socket`, by heddle's names for their
+/// endpoints. Empty if the engine does not answer within three seconds.
+pub async fn container_names(socket: &Path) -> HashMap<String, String> {
+    let (engine, filters) = (Engine::at(socket), json!({}));
+    let containers = within(Duration::from_secs(3), engine.containers(&filters)).await;
+    let mut names = HashMap::new();
+    for container in containers.unwrap_or_default() {
+        // The other names are those of legacy links: `/web/db`.
+        let aliases = container.names.iter().map(|name| name.trim_start_matches('/'));
+        let Some(name) = aliases.min_by_key(|name| name.contains('/')) else { continue };
+        let endpoints = container.network_settings.networks.values();
+        names.extend(endpoints.map(|endpoint| (object_name(&endpoint.id), name.to_owned())));
+    }
+    names
 }
 
 impl Driver {
@@ -30,7 +42,7 @@ impl Driver {
     pub(super) async fn follow_containers(&self, engine: &Engine) -> Result<(), SyncError> {
         let filters = json!({ "type": ["container", "network"], "event": ["connect", "rename"] });
         let mut events = engine.events(&filters).await?;
-        let mut containers: Vec<Container> = engine.list("/containers/json", &json!({})).await?;
+        let mut containers = engine.containers(&json!({})).await?;
         let is_known = |network: &str| self.state.find(network).is_some();
         containers.retain(|container| {
             container.network_settings.networks.values().any(|endpoint| is_known(&endpoint.network))
@@ -67,8 +79,7 @@ impl Driver {
 
     async fn set_aliases(&self, endpoint: &str, aliases: &[String]) -> Result<(), client::Error> {
         let (api, path) = (self.api().await, format!("/v1/endpoints/{endpoint}"));
-        let current: Aliases = serde_json::from_value(api.call(Method::GET, &path, None).await?)?;
-        if current.aliases != aliases {
+        if api.call(Method::GET, &path, None).await?["aliases"] != json!(aliases) {
             api.call(Method::PATCH, &path, Some(&json!({ "aliases": aliases }))).await?;
         }
         Ok(())

@@ -111,7 +111,8 @@ impl Driver {
                 json!({ "Implements": ["NetworkDriver", "IpamDriver"] })
             }
             "NetworkDriver.GetCapabilities" => {
-                json!({ "Scope": self.scope.docker_name(), "ConnectivityScope": "global" })
+                let scope = if self.scope == Scope::Swarm { "global" } else { "local" };
+                json!({ "Scope": scope, "ConnectivityScope": "global" })
             }
             "IpamDriver.GetDefaultAddressSpaces" => json!({
                 "LocalDefaultAddressSpace": ADDRESS_SPACES[0],

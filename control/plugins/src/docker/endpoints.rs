@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use client::objects::{Endpoint, EndpointKind, EndpointSpec, HostPort, Port, PortState};
+use client::objects::{
+    Endpoint, EndpointKind, EndpointSpec, HostPort, Port, PortState, ServiceSpec,
+};
 use config::service::{HostPorts, PortRange};
 use ipnet::IpNet;
 use serde_json::json;
@@ -30,45 +32,25 @@ impl Driver {
         let nets = [address, address_v6].into_iter().filter_map(|text| text.parse().ok());
         let nets: Vec<IpNet> = nets.collect();
         self.prepare_network(&request.network).await?;
-        let entry = match self.state.find(&request.network) {
-            None => self.recover_network(&request.network, &nets)?,
-            entry => entry,
-        };
-        let entry = entry.ok_or_else(|| DriverError::UnknownNetwork(request.network.clone()))?;
+        self.recover_network(&request.network, &nets)?;
+        let entry = self.entry(request)?;
         let driver_options = request.options.as_ref().map(|options| &options.others);
         let aliases = driver_options.map(options::aliases).transpose()?.unwrap_or_default();
+        let device = device_name(&request.endpoint);
+        let spec = EndpointSpec {
+            name: &name,
+            network: &entry.name,
+            kind: EndpointKind::Handover,
+            device: Some(&device),
+            address: Some(nets.iter().map(ToString::to_string).collect()),
+            aliases: Some(aliases),
+            mac: Some(mac_address.as_str()).filter(|mac| !mac.is_empty()),
+            io: entry.has_veths.then_some("auto"),
+            ..EndpointSpec::default()
+        };
         let endpoint = match self.api().await.endpoint(&name).await? {
             Some(endpoint) => endpoint,
-            None => {
-                for net in &nets {
-                    self.release_reservation(&entry.name, net.addr()).await?;
-                }
-                // An older daemon lacks the request, and claims the addresses in its cluster.
-                if self.scope == Scope::Swarm
-                    && let Err(error) = swarm_api::report(
-                        self.api().await,
-                        "network",
-                        &json!({ "name": entry.name }),
-                    )
-                    .await
-                {
-                    tracing::debug!(%error, "cannot report a swarm network");
-                }
-                let device = device_name(&request.endpoint);
-                let spec = EndpointSpec {
-                    name: &name,
-                    network: &entry.name,
-                    kind: EndpointKind::Handover,
-                    device: Some(&device),
-                    address: Some(nets.iter().map(ToString::to_string).collect()),
-                    aliases: Some(aliases),
-                    mac: Some(mac_address.as_str()).filter(|mac| !mac.is_empty()),
-                    io: entry.has_veths.then_some("auto"),
-                    ..EndpointSpec::default()
-                };
-                let is_exclusive = entry.is_owned && self.state.shared_by(&entry.name).is_empty();
-                self.create_replacing_orphans(&spec, &nets, is_exclusive).await?
-            }
+            None => self.create_replacing_orphans(&spec, &nets, &entry).await?,
         };
         if let Some(ifname) = ifname::requested(request) {
             self.ifnames.borrow_mut().insert(name, ifname);
@@ -79,14 +61,25 @@ impl Driver {
     }
 
     /// Creates an endpoint. If that fails, removes Docker endpoints that have one of its addresses
-    /// but no container, and tries again. If the network `is_exclusive`, the engine allocates all its
-    /// addresses, so it has forgotten any such endpoint, even one whose device is in a namespace.
+    /// but no container, and tries again. An engine that allocates all addresses of the network has
+    /// forgotten any such endpoint, even one whose device is in a namespace.
     async fn create_replacing_orphans(
         &self,
         spec: &EndpointSpec<'_>,
         nets: &[IpNet],
-        is_exclusive: bool,
+        entry: &Entry,
     ) -> Result<Endpoint> {
+        for net in nets {
+            self.release_reservation(&entry.name, net.addr()).await?;
+        }
+        // An older daemon lacks the request, and claims the addresses in its cluster.
+        let network = json!({ "name": entry.name });
+        if self.scope == Scope::Swarm
+            && let Err(error) = swarm_api::report(self.api().await, "network", &network).await
+        {
+            tracing::debug!(%error, "cannot report a swarm network");
+        }
+        let is_exclusive = entry.is_owned && self.state.shared_by(&entry.name).is_empty();
         let error = match self.api().await.create_endpoint(spec).await {
             Ok(endpoint) => return Ok(endpoint),
             Err(error) => error,
@@ -151,8 +144,8 @@ impl Driver {
             return Ok(());
         }
         for (index, publication) in publications.iter().enumerate() {
-            if let Err(error) = self.publish_port(&entry.name, &endpoint, index, publication).await
-            {
+            let service = publish::service(&entry.name, &endpoint, index, publication.port.clone());
+            if let Err(error) = self.publish_port(service, publication.fallbacks.clone()).await {
                 // The first error is the one to report; deleting the endpoint repeats the removal.
                 let _ = self.unpublish(&endpoint).await;
                 return Err(error);
@@ -162,19 +155,12 @@ impl Driver {
     }
 
     /// Publishes the first candidate that the daemon accepts, unless the service exists.
-    async fn publish_port(
-        &self,
-        network: &str,
-        endpoint: &str,
-        index: usize,
-        publication: &Publication,
-    ) -> Result<()> {
-        let mut service = publish::service(network, endpoint, index, publication.port.clone());
+    async fn publish_port(&self, mut service: ServiceSpec, fallbacks: Range<u32>) -> Result<()> {
         if self.api().await.service(&service.name).await?.is_some() {
             return Ok(());
         }
         let mut result = self.api().await.create_service(&service).await;
-        for host_port in publication.fallbacks.clone() {
+        for host_port in fallbacks {
             if result.is_ok() {
                 break;
             }

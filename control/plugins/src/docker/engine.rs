@@ -19,7 +19,7 @@ use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::engine_objects::{Event, Info, NetworkDetails, NodeState};
+use super::engine_objects::{Container, Event, Info, NetworkDetails, NodeState};
 
 type Result<T, E = EngineError> = std::result::Result<T, E>;
 
@@ -72,6 +72,10 @@ impl Engine {
         filters: &Value,
     ) -> Result<Vec<T>> {
         self.fetch(&filtered(path, filters)).await.map(decode_each)
+    }
+
+    pub(super) async fn containers(&self, filters: &Value) -> Result<Vec<Container>> {
+        self.list("/containers/json", filters).await
     }
 
     /// Looks up a network. Unlike an inspection, the list does not query the network's driver.

@@ -186,8 +186,8 @@ pub(super) struct Network {
 }
 
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct NetworkDetails {
-    #[serde(rename = "Name")]
     pub(super) name: String,
     #[serde(rename = "IPAM")]
     ipam: Ipam,

@@ -22,13 +22,12 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// The swarm services that this host owns.
 pub(super) struct HostServices {
     client: AsyncClient,
-    /// The services created by this host.
+    /// The services that this host has created.
     state: StateFile,
     /// The specifications of the owned services, as last applied.
     applied: BTreeMap<String, ServiceSpec>,
     /// The services that have been applied since the last full resync.
     verified: BTreeSet<String>,
-    /// The time of the last full resync.
     last_resync: Instant,
 }
 
@@ -117,9 +116,7 @@ impl HostServices {
             }
             None => {
                 // Written first, so that a crash leaves no service without an owner.
-                let entry =
-                    Entry { name: spec.network.clone(), is_owned: true, ..Entry::default() };
-                self.state.write(name, Some(entry))?;
+                self.state.write(name, Some(Entry::owned(&spec.network)))?;
                 if let Err(error) = self.client.create_service(&spec).await {
                     self.state.write(name, None)?;
                     return Err(error.into());

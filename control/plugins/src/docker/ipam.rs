@@ -37,17 +37,25 @@ const GATEWAY: &str = "com.docker.network.gateway";
 pub(super) struct Pools {
     /// The names of reservations, by network and address.
     pub(super) reservations: RefCell<BTreeMap<(String, IpAddr), String>>,
-    /// The IDs of pools whose Docker networks do not exist yet.
-    pub(super) offered: RefCell<BTreeSet<String>>,
+    /// The pools whose Docker networks do not exist yet, each with its network's name.
+    pub(super) offered: RefCell<BTreeSet<(String, IpNet)>>,
 }
 
 impl Pools {
     /// Whether the engine is creating a Docker network on this network.
     pub(super) fn has_offer(&self, network: &str) -> bool {
-        self.offered
-            .borrow()
-            .iter()
-            .any(|id| parse_pool_id(id).is_ok_and(|(name, _)| name == network))
+        self.offered.borrow().iter().any(|(name, _)| name == network)
+    }
+
+    /// The network from which `pool` was offered.
+    fn network_with(&self, pool: IpNet) -> Result<String> {
+        let offered = self.offered.borrow();
+        let offers = offered.iter().filter(|(_, subnet)| *subnet == pool);
+        match &offers.map(|(name, _)| &**name).collect::<Vec<_>>()[..] {
+            [name] => Ok((*name).to_owned()),
+            [] => Err(DriverError::PoolNotOffered(pool)),
+            names => Err(DriverError::AmbiguousPool(pool, names.join(", "))),
+        }
     }
 }
 
@@ -84,8 +92,7 @@ impl Driver {
             body.entry("ip_range").or_insert_with(|| json!([request.sub_pool]));
         }
         prefer_offload(self.api().await, &mut body).await?;
-        let entry = Entry { name: name.to_owned(), is_owned: true, ..Entry::default() };
-        self.state.write(&pool_key(name), Some(entry))?;
+        self.state.write(&pool_key(name), Some(Entry::owned(name)))?;
         match self.api().await.create_network(&body).await {
             Ok(network) => Ok(network),
             Err(error) => {
@@ -107,18 +114,19 @@ impl Driver {
         if !request.sub_pool.is_empty() {
             one_of(network, "ip_range", &network.ip_range, &request.sub_pool)?;
         }
-        let id = format!("{name}{POOL_ID_SEPARATOR}{pool}");
         // Docker keeps requesting pools until one overlaps no route of the host.
-        if !self.pools.offered.borrow_mut().insert(id.clone()) && request.pool.is_empty() {
+        if !self.pools.offered.borrow_mut().insert((name.to_owned(), pool))
+            && request.pool.is_empty()
+        {
             return Err(DriverError::RouteOverlap { network: name.to_owned(), pool });
         }
-        Ok(Pool { id, pool, data: Empty {} })
+        Ok(Pool { id: format!("{name}{POOL_ID_SEPARATOR}{pool}"), pool, data: Empty {} })
     }
 
     /// Releases a pool, and its network if that was created for this engine and has no other users.
     pub(super) async fn release_pool(&self, request: &AddressRequest) -> Result<()> {
-        let (network, _) = parse_pool_id(&request.pool)?;
-        let was_offered = self.pools.offered.borrow_mut().remove(&request.pool);
+        let (network, pool) = parse_pool_id(&request.pool)?;
+        let was_offered = self.pools.offered.borrow_mut().remove(&(network.to_owned(), pool));
         // Docker releases the pool before it deletes the network, or after failing to create it.
         if self.state.shared_by(network).len() <= usize::from(!was_offered) {
             self.release_network(network).await?;
@@ -141,7 +149,7 @@ impl Driver {
         if let Some((option, _)) = options::network_options(request).next() {
             return Err(DriverError::NeedsIpamOpt(option.clone()));
         }
-        let name = self.network_with(pool).await?;
+        let name = self.pools.network_with(pool)?;
         let network = self.api().await.network(&name).await?.unwrap_or_default();
         let entry = Entry { name: name.clone(), ..options::entry(request, &network)? };
         let hops = network.next_hops();
@@ -160,14 +168,11 @@ impl Driver {
         }
         if !network.endpoints.iter().any(|endpoint| endpoint.starts_with(NAME_PREFIX)) {
             // Entries that are still valid are recovered with their next endpoint.
-            for stale in
-                self.state.shared_by(&name).iter().filter(|id| self.is_from_previous_engine(id))
-            {
-                self.state.write(stale, None)?;
-            }
+            let ids = self.state.shared_by(&name);
+            let mut stale_ids = ids.iter().filter(|id| self.is_from_previous_engine(id));
+            stale_ids.try_for_each(|id| self.state.write(id, None))?;
         }
-        let is_other = |pool: &String| parse_pool_id(pool).is_ok_and(|(other, _)| other != name);
-        self.pools.offered.borrow_mut().retain(is_other);
+        self.pools.offered.borrow_mut().retain(|(network, _)| *network != name);
         self.add_entry(&request.network, entry)
     }
 
@@ -182,7 +187,7 @@ impl Driver {
             return reply(gateway(&existing, pool, &request.address)?);
         }
         let is_new = self.state.shared_by(network).is_empty();
-        if is_new && self.pools.offered.borrow().contains(&request.pool) {
+        if is_new && self.pools.offered.borrow().contains(&(network.to_owned(), pool)) {
             // Before it creates the network, Docker requests only `--aux-address` addresses.
             let existing = self.api().await.network(network).await?.unwrap_or_default();
             let reserved: Vec<_> = existing.reserved.values().copied().collect();
@@ -211,10 +216,8 @@ impl Driver {
 
     pub(super) async fn release_address(&self, request: &AddressRequest) -> Result<()> {
         let (network, _) = parse_pool_id(&request.pool)?;
-        if let Ok(address) = request.address.parse() {
-            self.release_reservation(network, address).await?;
-        }
-        Ok(())
+        let Ok(address) = request.address.parse() else { return Ok(()) };
+        self.release_reservation(network, address).await
     }
 
     /// Removes the reservation of an address, if there is one.
@@ -239,19 +242,6 @@ impl Driver {
             self.api().await.delete_endpoint(&port.name).await?;
         }
         Ok(())
-    }
-
-    /// The network from which `pool` was offered.
-    async fn network_with(&self, pool: IpNet) -> Result<String> {
-        let offered = self.pools.offered.borrow().clone();
-        let names = offered.iter().filter_map(|id| parse_pool_id(id).ok());
-        let names: Vec<_> =
-            names.filter(|(_, offered_pool)| *offered_pool == pool).map(|(name, _)| name).collect();
-        match names[..] {
-            [name] => Ok(name.to_owned()),
-            [] => Err(DriverError::PoolNotOffered(pool)),
-            _ => Err(DriverError::AmbiguousPool(pool, names.join(", "))),
-        }
     }
 }
 

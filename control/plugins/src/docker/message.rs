@@ -20,12 +20,11 @@ pub(super) struct CreateNetwork {
 
 /// A subnet chosen by Docker's IPAM driver.
 #[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct Subnet {
     #[serde(rename = "AddressSpace", default)]
     pub(super) space: String,
-    #[serde(rename = "Pool")]
     pub(super) pool: IpNet,
-    #[serde(rename = "Gateway", default)]
     pub(super) gateway: Option<IpNet>,
     #[serde(rename = "AuxAddresses", default)]
     pub(super) reserved: BTreeMap<String, IpNet>,

@@ -8,7 +8,6 @@ mod aliases;
 mod autolock;
 mod builtin_options;
 mod confirmation;
-mod container_names;
 mod driver;
 mod endpoints;
 mod engine;
@@ -59,7 +58,7 @@ use driver::Driver;
 use error::{DriverError, Result};
 use state::StateFile;
 
-pub use container_names::container_names;
+pub use aliases::container_names;
 pub use node_setup::NodeSetup;
 pub use services::Watcher;
 pub use swarm::Scope;
@@ -101,23 +100,8 @@ impl Plugin {
     pub async fn serve(self) {
         let Self { driver, socket } = self;
         let (mut connections, mut cleanups) = (JoinSet::new(), JoinSet::new());
-        let task_driver = Rc::clone(&driver);
-        cleanups.spawn_local(async move {
-            if task_driver.scope == Scope::Local {
-                return retry(async || task_driver.release_stale_reservations().await).await;
-            }
-            loop {
-                retry(async || task_driver.remove_freed(|_| true).await).await;
-                tokio::time::sleep(CLEANUP_INTERVAL).await;
-            }
-        });
-        let task_driver = Rc::clone(&driver);
-        cleanups.spawn_local(async move {
-            let Some(engine) = task_driver.engine.get() else { return };
-            let follow = async || task_driver.follow_containers(engine).await;
-            let aliases = tasks::follow_engine("read the names of containers", follow);
-            tokio::join!(aliases, task_driver.confirm_networks());
-        });
+        cleanups.spawn_local(remove_leftovers(Rc::clone(&driver)));
+        cleanups.spawn_local(follow_engine(Rc::clone(&driver)));
         let mut was_connected = false;
         loop {
             tokio::select! {
@@ -175,6 +159,24 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
     })
 }
 
+/// Removes a previous process's address reservations, or in a swarm the networks that were freed.
+async fn remove_leftovers(driver: Rc<Driver>) {
+    if driver.scope == Scope::Local {
+        return retry(async || driver.release_stale_reservations().await).await;
+    }
+    loop {
+        retry(async || driver.remove_freed(|_| true).await).await;
+        tokio::time::sleep(CLEANUP_INTERVAL).await;
+    }
+}
+
+async fn follow_engine(driver: Rc<Driver>) {
+    let Some(engine) = driver.engine.get() else { return };
+    let follow = async || driver.follow_containers(engine).await;
+    let aliases = tasks::follow_engine("read the names of containers", follow);
+    tokio::join!(aliases, driver.confirm_networks());
+}
+
 /// Retries a clean-up until it succeeds, however long the daemon is down.
 async fn retry(remove: impl AsyncFn() -> Result<()>) {
     while let Err(error) = remove().await {
@@ -195,27 +197,24 @@ async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
 /// Docker shows the text in `Err` to the user.
 async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<Bytes>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
-    let (status, json) = match handle(driver, &method, request.into_body()).await {
+    let result = async {
+        // The body is JSON, whatever its content type.
+        let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await;
+        driver.handle(&method, read(&body.map_err(DriverError::Body)?.to_bytes())?).await
+    };
+    let failure = |status, message: String| (status, json!({ "Err": message }));
+    let (status, json) = match result.await {
         Ok(Some(json)) => (StatusCode::OK, json),
         // Docker recognizes an unimplemented method by this status.
-        Ok(None) => (
-            StatusCode::NOT_FOUND,
-            json!({ "Err": format!("method `{method}` is not implemented") }),
-        ),
+        Ok(None) => failure(StatusCode::NOT_FOUND, format!("method `{method}` is not implemented")),
         Err(error) => {
             tracing::warn!(method, %error, "Docker request failed");
-            (StatusCode::INTERNAL_SERVER_ERROR, json!({ "Err": error.to_string() }))
+            failure(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
         }
     };
     let mut response = Response::new(Full::new(Bytes::from(json.to_string())));
     *response.status_mut() = status;
     response
-}
-
-/// Reads the body as JSON, whatever its content type, and passes it to the driver.
-async fn handle(driver: &Driver, method: &str, body: Incoming) -> Result<Option<Value>> {
-    let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
-    driver.handle(method, read(&body.map_err(DriverError::Body)?.to_bytes())?).await
 }
 
 /// An empty body is `null`.
@@ -231,10 +230,7 @@ fn read(bytes: &[u8]) -> Result<Value> {
 pub(crate) fn dry_run(method: &str, request: &str) -> Result<(), Box<dyn std::error::Error>> {
     let driver = Driver::new(AsyncClient::at(Path::new("/")), StateFile::default(), Scope::Local);
     driver.daemon_is_down.set(true);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let result = driver.handle(method, read(request.as_bytes())?);
-    runtime?.block_on(result)?;
-    Ok(())
+    FuzzDriver(driver).call(method, request).map(drop)
 }
 
 /// A Docker driver without its HTTP server, for fuzzing.

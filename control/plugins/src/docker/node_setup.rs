@@ -50,7 +50,8 @@ const FAILURES_BEFORE_WARNING: u32 = 5;
 
 /// Sets up this host as a node of a swarm.
 pub struct NodeSetup {
-    apis: Rc<LocalApis>,
+    engine: Engine,
+    client: AsyncClient,
     api: PathBuf,
     /// The plug-in's state directory.
     state: PathBuf,
@@ -65,10 +66,13 @@ pub struct NodeSetup {
     server: JoinSet<()>,
 }
 
-/// The clients of the local engine and of the daemon.
-struct LocalApis {
+/// Serves the enrolment of other nodes.
+struct EnrolmentServer {
     engine: Engine,
     client: AsyncClient,
+    docker_root: PathBuf,
+    /// This host's fingerprint in the cluster.
+    fingerprint: Fingerprint,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -102,12 +106,11 @@ enum SetupError {
 impl NodeSetup {
     /// For the Docker socket `engine` and the daemon at `api`. The plug-in keeps its files in `state`.
     pub fn new(engine: &Path, api: &Path, state: &Path) -> Self {
-        let apis = Rc::new(LocalApis { engine: Engine::at(engine), client: AsyncClient::at(api) });
-        let (api, state) = (api.to_owned(), state.to_owned());
         Self {
-            apis,
-            api,
-            state,
+            engine: Engine::at(engine),
+            client: AsyncClient::at(api),
+            api: api.to_owned(),
+            state: state.to_owned(),
             has_plugin: false,
             has_address: false,
             inactive_polls: 0,
@@ -151,7 +154,7 @@ impl NodeSetup {
 
     /// Returns whether the set-up is complete.
     async fn poll(&mut self) -> Result<bool, SetupError> {
-        let state = self.apis.engine.node_state().await;
+        let state = self.engine.node_state().await;
         self.has_address &= matches!(state, Ok(NodeState::Manager | NodeState::Worker));
         let is_inactive = matches!(state, Ok(NodeState::Inactive));
         self.inactive_polls = if is_inactive { self.inactive_polls.saturating_add(1) } else { 0 };
@@ -163,7 +166,7 @@ impl NodeSetup {
     }
 
     async fn install_plugin(&self) -> Result<(), SetupError> {
-        let engine = &self.apis.engine;
+        let engine = &self.engine;
         let installed_plugin = find_plugin(engine).await?;
         if installed_plugin.is_none() {
             let (api, state) = (self.api.clone(), self.state.clone());
@@ -190,7 +193,7 @@ impl NodeSetup {
         if self.inactive_polls == INACTIVE_POLLS_TO_LEAVE {
             self.leave().await.inspect_err(|_| self.inactive_polls = 0)?;
         }
-        let member = if is_active { self.apis.client.cluster_member().await? } else { None };
+        let member = if is_active { self.client.cluster_member().await? } else { None };
         let serves_enrolment = is_manager && member.is_some();
         if !serves_enrolment {
             self.server = JoinSet::new();
@@ -209,23 +212,23 @@ impl NodeSetup {
 
     /// Tells the daemon the node's advertised address, if that is not one of this host.
     async fn report_address(&mut self) -> Result<(), SetupError> {
-        let info: Info = self.apis.engine.fetch("/info").await?;
+        let info: Info = self.engine.fetch("/info").await?;
         let is_foreign = |address: &IpAddr| {
             let socket = UdpSocket::bind((*address, 0));
             socket.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
         };
         let address = info.swarm.node_addr.parse().ok().filter(is_foreign);
-        swarm_api::set_address(&self.apis.client, address).await?;
+        swarm_api::set_address(&self.client, address).await?;
         self.has_address = true;
         Ok(())
     }
 
     async fn leave(&self) -> Result<(), SetupError> {
         // The engine is inactive before it has removed its tasks. A network that is in use would stay.
-        let _ = timeout(CLEANUP_TIMEOUT, tasks::wait_for_none(&self.apis.engine)).await;
-        membership::leave(&self.apis.client).await?;
+        let _ = timeout(CLEANUP_TIMEOUT, tasks::wait_for_none(&self.engine)).await;
+        membership::leave(&self.client).await?;
         self.record_enrolment(None);
-        Ok(swarm_api::set_address(&self.apis.client, None).await?)
+        Ok(swarm_api::set_address(&self.client, None).await?)
     }
 
     /// Stores why this node is not in the cluster, for the plug-in, which then refuses tasks.
@@ -245,7 +248,7 @@ impl NodeSetup {
     /// Applies every change that it can, and returns the first error.
     async fn sync_members(&mut self, is_manager: bool) -> Result<(), SetupError> {
         let quorum_lost_polls = mem::take(&mut self.quorum_lost_polls);
-        let LocalApis { engine, client } = &*self.apis;
+        let (engine, client) = (&self.engine, &self.client);
         let status = swarm_api::status(client).await?;
         if status.revision.is_none() {
             return Ok(());
@@ -264,15 +267,14 @@ impl NodeSetup {
                     self.quorum_lost_polls = quorum_lost_polls + 1;
                     return Ok(());
                 }
-                match swarm_api::administer(client, "recover", &json!({})).await {
-                    Ok(()) => {
-                        tracing::warn!(
-                            "recovered the cluster: the swarm has dropped its lost managers"
-                        );
-                        return Ok(());
-                    }
-                    // The cluster may have a quorum, if only gossip is blocked.
-                    Err(error) => result = Err(error.into()),
+                // The cluster may have a quorum, if only gossip is blocked. The plan then still applies.
+                result =
+                    swarm_api::administer(client, "recover", &json!({})).await.map_err(Into::into);
+                if result.is_ok() {
+                    tracing::warn!(
+                        "recovered the cluster: the swarm has dropped its lost managers"
+                    );
+                    return result;
                 }
             }
             membership::plan(&status.members, &swarm, &nodes)
@@ -290,14 +292,14 @@ impl NodeSetup {
         if let Action::Promote(member, address) = action {
             self.confirm(member, *address).await?;
         }
-        Ok(action.apply(&self.apis.client).await?)
+        Ok(action.apply(&self.client).await?)
     }
 
     /// Checks that a member is the swarm manager at an address. It may have been bound to that node by
     /// what it reports of itself.
     async fn confirm(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
-        let info: Info = self.apis.engine.fetch("/info").await?;
-        let credentials = Credentials::read(&self.apis.engine, &info.docker_root_dir).await?;
+        let info: Info = self.engine.fetch("/info").await?;
+        let credentials = Credentials::read(&self.engine, &info.docker_root_dir).await?;
         let reason = match credentials.identify(address).await {
             Ok(fingerprint) if Some(fingerprint) == member.fingerprint => return Ok(()),
             Ok(fingerprint) => format!("its fingerprint is {fingerprint}"),
@@ -307,13 +309,13 @@ impl NodeSetup {
     }
 
     async fn join(&self) -> Result<(), SetupError> {
-        let Info { swarm, docker_root_dir } = &self.apis.engine.fetch("/info").await?;
-        let client = &self.apis.client;
+        let Info { swarm, docker_root_dir } = &self.engine.fetch("/info").await?;
+        let client = &self.client;
         let mut errors = Vec::new();
         let other_managers =
             swarm.remote_managers.iter().flatten().filter(|manager| manager.id != swarm.node);
         for address in other_managers.filter_map(Manager::address) {
-            let credentials = Credentials::read(&self.apis.engine, docker_root_dir).await?;
+            let credentials = Credentials::read(&self.engine, docker_root_dir).await?;
             match credentials.request(address, &swarm.node).await {
                 Ok(Invitation { token, manager }) => {
                     client.join_cluster(&token, manager).await?;
@@ -335,13 +337,13 @@ impl NodeSetup {
 
     /// The node that creates the cluster: `this_node`, unless another one was first.
     async fn cluster_creator(&self, this_node: &str) -> Result<String, SetupError> {
-        let engine = &self.apis.engine;
+        let engine = &self.engine;
         let configs: Vec<SwarmConfig> =
             engine.list("/configs", &json!({ "label": [CREATOR_CONFIG] })).await?;
-        if let Some(cluster_creator) =
-            configs.into_iter().find_map(|config| config.spec.labels?.remove(CREATOR_CONFIG))
-        {
-            return Ok(cluster_creator);
+        let creator =
+            configs.into_iter().find_map(|config| config.spec.labels?.remove(CREATOR_CONFIG));
+        if let Some(creator) = creator {
+            return Ok(creator);
         }
         // A config cannot be empty. The data is a newline.
         let config = json!({ "Name": CREATOR_CONFIG, "Labels": { CREATOR_CONFIG: this_node }, "Data": "Cg==" });
@@ -353,19 +355,21 @@ impl NodeSetup {
         if !self.server.is_empty() {
             return Ok(());
         }
-        let info: Info = self.apis.engine.fetch("/info").await?;
+        let info: Info = self.engine.fetch("/info").await?;
         // Also for a cluster that was created by hand, so that no manager creates a second one.
         self.cluster_creator(&info.swarm.node).await?;
-        Credentials::read(&self.apis.engine, &info.docker_root_dir).await?;
-        let status = swarm_api::status(&self.apis.client).await?;
+        Credentials::read(&self.engine, &info.docker_root_dir).await?;
+        let status = swarm_api::status(&self.client).await?;
         let Some(fingerprint) = status.own().and_then(|member| member.fingerprint) else {
             return Ok(());
         };
         let addresses = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
         let addresses = addresses.map(|address| SocketAddr::new(address, enrolment::PORT));
         let listener = TcpListener::bind(&addresses[..]).await.map_err(SetupError::Listen)?;
-        let (apis, root) = (Rc::clone(&self.apis), info.docker_root_dir);
-        self.server.spawn_local(apis.serve(listener, root.into(), fingerprint));
+        let (engine, client) = (self.engine.clone(), self.client.clone());
+        let server =
+            EnrolmentServer { engine, client, docker_root: info.docker_root_dir, fingerprint };
+        self.server.spawn_local(Rc::new(server).serve(listener));
         tracing::debug!("inviting swarm nodes to the cluster");
         Ok(())
     }
@@ -376,30 +380,24 @@ async fn find_plugin(engine: &Engine) -> Result<Option<PluginState>, EngineError
     Ok(plugins.into_iter().find(|plugin| plugin.name == PLUGIN))
 }
 
-impl LocalApis {
-    async fn serve(
-        self: Rc<Self>,
-        listener: TcpListener,
-        root: Rc<Path>,
-        fingerprint: Fingerprint,
-    ) {
+impl EnrolmentServer {
+    async fn serve(self: Rc<Self>, listener: TcpListener) {
         let mut clients = JoinSet::new();
         loop {
             sleep(ACCEPT_INTERVAL).await;
             let Ok((stream, _)) = listener.accept().await else { continue };
             while clients.try_join_next().is_some() {}
             if clients.len() < MAX_CLIENTS {
-                let (apis, root) = (Rc::clone(&self), Rc::clone(&root));
-                clients.spawn_local(apis.respond(stream, root, fingerprint));
+                clients.spawn_local(Rc::clone(&self).respond(stream));
             }
         }
     }
 
-    async fn respond(self: Rc<Self>, stream: TcpStream, root: Rc<Path>, fingerprint: Fingerprint) {
+    async fn respond(self: Rc<Self>, stream: TcpStream) {
         let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
         let exchange = async {
-            let credentials = Credentials::read(&self.engine, &root).await?;
-            credentials.respond(stream, fingerprint, invite).await
+            let credentials = Credentials::read(&self.engine, &self.docker_root).await?;
+            credentials.respond(stream, self.fingerprint, invite).await
         };
         if let Err(error) = exchange.await {
             tracing::debug!(%error, "an enrolment failed");

@@ -161,15 +161,13 @@ pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = 
 /// The `--opt` options that describe the network, and not how this engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
     let is_local = |key: &str| [PORT_OPTION, HOST_ADDRESS, DEVICE_PREFIX].contains(&key);
-    generic_options(request)
-        .filter(move |(key, _)| !is_local(key) && !IP_VERSIONS.contains(&key.as_str()))
+    let options = request.options.get(GENERIC).and_then(Value::as_object).into_iter().flatten();
+    options.filter(move |(key, _)| !is_local(key) && !IP_VERSIONS.contains(&key.as_str()))
 }
 
 /// The record of a Docker network on heddle's `network`, with the remaining options.
 pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry, OptionError> {
-    let option = |key: &str| {
-        generic_options(request).find(|(name, _)| *name == key).map(|(_, value)| text(value))
-    };
+    let option = |key: &str| request.options.get(GENERIC)?.get(key).map(text);
     for (key, is_v4) in IP_VERSIONS.into_iter().zip([true, false]) {
         let has_subnet = subnets(request).any(|subnet| subnet.pool.addr().is_ipv4() == is_v4);
         if let Some(value) = option(key)
@@ -200,14 +198,14 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
     })
 }
 
-fn generic_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
-    request.options.get(GENERIC).and_then(Value::as_object).into_iter().flatten()
-}
-
 /// Whether the network's containers get veth pairs. `default` applies without the option `port`.
 pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, OptionError> {
-    let port = generic_options(request).find(|(option, _)| *option == PORT_OPTION);
-    match port.map(|(_, port)| port.as_str()) {
+    match request
+        .options
+        .get(GENERIC)
+        .and_then(|options| options.get(PORT_OPTION))
+        .map(Value::as_str)
+    {
         None => Ok(default),
         Some(Some("tap")) => Ok(false),
         Some(Some("veth")) => Ok(true),
@@ -361,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn builtin_docker_options_are_translated_or_rejected() {
+    fn builtin_docker_options_are_translated() {
         let docker = |option: &str| format!("com.docker.network.{option}");
         let vnis = docker("driver.overlay.vxlanid_list");
         let body = network_keys(&json!({ &vnis: "67", "vni": "67", MTU_KEY: "0" })).unwrap();
@@ -376,16 +374,6 @@ mod tests {
         let keys = json!([body["masquerade"], body["gateway_mode6"], body["snat"]]);
         assert_eq!(keys, json!([false, "routed", ["192.0.2.7", "2001:db8::7"]]));
         assert_eq!(network_keys(&json!({ "macvlan_mode": "private" })).unwrap()["isolated"], true);
-        for (options, reason) in [
-            (json!({ &vnis: "67", "vni": "68" }), "contradict"),
-            (json!({ &vnis: "67,68" }), "one VNI"),
-            (json!({ docker("bridge.trusted_host_interfaces"): "eth0" }), "gateway mode"),
-            (json!({ docker("bridge.enable_icc"): "no" }), "true or false"),
-            (json!({ "ipvlan_mode": "l3" }), "`ipvlan_mode=l3`"),
-        ] {
-            let error = network_keys(&options).unwrap_err();
-            assert!(error.contains(reason), "{error}");
-        }
     }
 
     #[test]
@@ -409,11 +397,22 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_option() {
-        let error = network_keys(&json!({ "colour": "red" })).unwrap_err();
-        assert!(error.contains("`colour`") && error.contains("encrypted"), "{error}");
-        let error = network_keys(&json!({ "vni": "many" })).unwrap_err();
-        assert!(error.contains("`vni` must be a number, not `many`"), "{error}");
+    fn invalid_and_unsupported_options_are_rejected_with_the_reason() {
+        let docker = |option: &str| format!("com.docker.network.{option}");
+        let vnis = docker("driver.overlay.vxlanid_list");
+        for (options, reason) in [
+            (json!({ "colour": "red" }), "`colour`"),
+            (json!({ "colour": "red" }), "encrypted"),
+            (json!({ "vni": "many" }), "`vni` must be a number, not `many`"),
+            (json!({ &vnis: "67", "vni": "68" }), "contradict"),
+            (json!({ &vnis: "67,68" }), "one VNI"),
+            (json!({ docker("bridge.trusted_host_interfaces"): "eth0" }), "gateway mode"),
+            (json!({ docker("bridge.enable_icc"): "no" }), "true or false"),
+            (json!({ "ipvlan_mode": "l3" }), "`ipvlan_mode=l3`"),
+        ] {
+            let error = network_keys(&options).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
     }
 
     #[test]

@@ -81,16 +81,17 @@ impl Driver {
         !self.created_networks.borrow().contains(network)
     }
 
-    /// Finds the network for an ID that Docker has not announced since it was killed: the one in
+    /// Records the network for an ID that Docker has not announced since it was killed: the one in
     /// which these addresses are reserved.
-    pub(super) fn recover_network(&self, id: &str, addresses: &[IpNet]) -> Result<Option<Entry>> {
+    pub(super) fn recover_network(&self, id: &str, addresses: &[IpNet]) -> Result<()> {
         let is_requested = |address: &IpAddr| addresses.iter().any(|net| net.addr() == *address);
         let reservations = self.pools.reservations.borrow();
         let mut matches = reservations.keys().filter(|(_, address)| is_requested(address));
-        let (Some((name, _)), None) = (matches.next(), matches.next()) else { return Ok(None) };
-        let entry = Entry { name: name.clone(), ..Entry::default() };
-        self.state.write(id, Some(entry.clone()))?;
-        Ok(Some(entry))
+        if let (None, Some((name, _)), None) = (self.state.find(id), matches.next(), matches.next())
+        {
+            self.state.write(id, Some(Entry { name: name.clone(), ..Entry::default() }))?;
+        }
+        Ok(())
     }
 }
 

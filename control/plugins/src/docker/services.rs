@@ -176,10 +176,8 @@ impl Watcher {
             None => {}
         }
         for (name, service) in snapshot.desired {
-            let report =
-                |error: labels::SpecError| failures.insert(name.clone(), error.to_string());
-            let service = service.map_err(report).ok();
-            services.insert(name, service);
+            failures.extend(service.as_ref().err().map(|error| (name.clone(), error.to_string())));
+            services.insert(name, service.ok());
         }
         match (snapshot.state, snapshot.revision) {
             (NodeState::Manager, Some(revision)) => {

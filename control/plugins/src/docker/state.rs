@@ -38,6 +38,13 @@ pub(super) struct Entry {
     pub(super) shared_keys: Option<Keys>,
 }
 
+impl Entry {
+    /// The entry of a network that was created for Docker.
+    pub(super) fn owned(name: &str) -> Self {
+        Self { name: name.to_owned(), is_owned: true, ..Self::default() }
+    }
+}
+
 /// Entries by Docker network ID, or by [`pool_key`] for networks created by the IPAM driver.
 #[derive(Debug, Default)]
 pub(super) struct StateFile {
@@ -139,11 +146,7 @@ mod tests {
     fn state_file_entries_survive_a_restart() {
         let state = tempfile::tempdir().unwrap();
         let file = StateFile::open(state.path()).unwrap();
-        let entry = |name: &str| Entry {
-            name: name.to_owned(),
-            is_owned: name == "web",
-            ..Entry::default()
-        };
+        let entry = |name| Entry { is_owned: name == "web", ..Entry::owned(name) };
         file.write("one", Some(entry("web"))).unwrap();
         file.write("two", Some(entry("db"))).unwrap();
         file.write("one", None).unwrap();
@@ -151,7 +154,7 @@ mod tests {
         assert_eq!((reopened.find("one"), reopened.find("two")), (None, Some(entry("db"))));
         reopened.write("three", Some(entry("web"))).unwrap();
         assert_eq!((reopened.owner("web"), reopened.owner("db")), (Some("three".to_owned()), None));
-        reopened.write(&pool_key("db"), Some(Entry { is_owned: true, ..entry("db") })).unwrap();
+        reopened.write(&pool_key("db"), Some(Entry::owned("db"))).unwrap();
         assert_eq!((reopened.owner("db"), reopened.unclaimed()), (None, Vec::new()));
         reopened.write("two", None).unwrap();
         assert_eq!(reopened.unclaimed(), ["db"]);

@@ -25,16 +25,6 @@ pub enum Scope {
     Swarm,
 }
 
-impl Scope {
-    /// Docker's name for the scope.
-    pub(super) fn docker_name(self) -> &'static str {
-        match self {
-            Self::Local => "local",
-            Self::Swarm => "global",
-        }
-    }
-}
-
 /// Key prefixes in the state file: networks allocated on this host, and those to remove once they
 /// are empty.
 const ALLOCATED_PREFIX: &str = "allocated for ";
@@ -68,8 +58,7 @@ impl Driver {
             Some(_) => return Err(DriverError::NameConflict(name)),
             None => self.api().await.create_network(&requested.keys).await?,
         };
-        let entry = Entry { name, is_owned: true, ..Entry::default() };
-        self.state.write(&key, Some(entry))?;
+        self.state.write(&key, Some(Entry::owned(&name)))?;
         if let Some(vni) = network.vni {
             params.insert("vni".to_owned(), vni.to_string().into());
         }
@@ -106,8 +95,8 @@ impl Driver {
     pub(super) async fn create_swarm_network(&self, request: &CreateNetwork) -> Result<()> {
         let requested = options::network(request)?;
         let name = requested.name.clone();
-        let template = options::entry(request, &requested)?;
-        let entry = |is_owned| Entry { is_owned, ..template.clone() };
+        let entry = options::entry(request, &requested)?;
+        let owned_entry = Entry { is_owned: true, ..entry.clone() };
         let is_ready = async || {
             let has_network = self.api().await.network(&name).await?.is_some();
             Ok(has_network && self.enrolment_error().await?.is_none())
@@ -117,13 +106,13 @@ impl Driver {
             return Err(DriverError::NotEnrolled(reason));
         }
         let Some(existing) = self.api().await.network(&name).await? else {
-            return self.create_owned(&request.network, entry(true), &requested.keys).await;
+            return self.create_owned(&request.network, owned_entry, &requested.keys).await;
         };
         if requested.internal && !existing.internal {
             return Err(DriverError::SwarmInternal);
         }
-        if self.state.find(&request.network) != Some(entry(true)) {
-            self.state.write(&request.network, Some(entry(false)))?;
+        if self.state.find(&request.network) != Some(owned_entry) {
+            self.state.write(&request.network, Some(entry))?;
         }
         Ok(())
     }

@@ -61,7 +61,7 @@ async fn announce_on_events(
     let mut events = engine.events(&filters).await?;
     let (filters, mut last_tasks) = (json!({ "label": [SERVICE_LABEL] }), None);
     loop {
-        let containers: Vec<Container> = engine.list("/containers/json", &filters).await?;
+        let containers = engine.containers(&filters).await?;
         stopping.retain(|id| containers.iter().any(|container| container.id == *id));
         let tasks: Vec<_> =
             containers.iter().flat_map(|container| tasks(container, stopping)).collect();
@@ -79,8 +79,7 @@ async fn announce_on_events(
 /// Returns when the engine runs no task, or cannot be asked.
 pub(super) async fn wait_for_none(engine: &Engine) {
     let filters = json!({ "label": [SERVICE_LABEL] });
-    let list = || engine.list::<Container>("/containers/json", &filters);
-    while list().await.is_ok_and(|containers| !containers.is_empty()) {
+    while engine.containers(&filters).await.is_ok_and(|containers| !containers.is_empty()) {
         sleep(RETRY_INTERVAL / 10).await;
     }
 }
