@@ -30,11 +30,8 @@ pub fn check_docker_networks(client: &Client) -> Result<Vec<Check>, client::Erro
     let List { networks } = serde_json::from_value(client.fetch("/v1/networks")?)?;
     let mut by_subnet = BTreeMap::<_, Vec<_>>::new();
     for Network { name, origin, subnets } in &networks {
-        if origin == "cluster" && name.starts_with("docker-") {
-            subnets
-                .iter()
-                .for_each(|subnet| by_subnet.entry(subnet.prefix).or_default().push(&**name));
-        }
+        let subnets = subnets.iter().filter(|_| origin == "cluster" && name.starts_with("docker-"));
+        subnets.for_each(|subnet| by_subnet.entry(subnet.prefix).or_default().push(&**name));
     }
     by_subnet.retain(|_, names| names.len() > 1);
     let warn = |(subnet, names): (IpNet, Vec<&str>)| {

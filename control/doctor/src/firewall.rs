@@ -4,7 +4,6 @@ use std::fs;
 use std::net::IpAddr;
 
 use config::Outside;
-use dataplane::wire::protocol;
 use hostnet::firewall::{
     self, Blocker, Forwarding, Outcome, Report, SharedLinkRule, Traffic, Version,
 };
@@ -33,15 +32,15 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let name_check = name_check
         .map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
     let link_checks = check_shared_link(setup, daemon, &outside);
-    if report.firewalls.is_empty() {
-        let rules =
-            rules.ok("no other firewall has IP filter chains for input or forwarded traffic");
-        return [rules].into_iter().chain(name_check).chain(link_checks).collect();
-    }
     let names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
-    let mut checks = vec![rules.ok(format!("read those of {}", names.join(", ")))];
-    checks.extend(name_check);
-    checks.extend(link_checks);
+    let rules = match names.is_empty() {
+        true => rules.ok("no other firewall has IP filter chains for input or forwarded traffic"),
+        false => rules.ok(format!("read those of {}", names.join(", "))),
+    };
+    let mut checks: Vec<_> = [rules].into_iter().chain(name_check).chain(link_checks).collect();
+    if names.is_empty() {
+        return checks;
+    }
     let (egress, published) = (setup.egress_subnets(), setup.published_subnets());
     let will_allow = setup.adds_allow_rules && !daemon.is_running();
     for entries in report.forwarding.chunk_by(|entry, next| entry.subnet == next.subnet) {
@@ -89,14 +88,14 @@ fn device_of(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -
 
 /// The rules that were written for the shared link, and the networks that are still on it.
 fn check_shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
-    let host_networks = || setup.routed_networks();
     let is_shared = |network: &&Network| {
         let mut subnets = network.subnets.iter();
         subnets.any(|subnet| device_of(setup, daemon, outside, *subnet) == outside.device)
     };
-    let names: Vec<_> = host_networks().filter(is_shared).map(|network| &*network.name).collect();
+    let names: Vec<_> =
+        setup.routed_networks().filter(is_shared).map(|network| &*network.name).collect();
     let rules = firewall::shared_link_rules(&outside.device, &outside.device_prefix(), &[]);
-    let rules = rules.into_iter().flatten().filter(|_| host_networks().next().is_some());
+    let rules = rules.into_iter().flatten().filter(|_| setup.routed_networks().next().is_some());
     let check = || Check::new("firewall", &outside.device);
     let warn = |rule: SharedLinkRule| {
         let detail =
@@ -110,10 +109,8 @@ fn check_shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<C
              this device",
             names.join(", ")
         );
-        checks.push(
-            check()
-                .warn(detail, "adapt the rules that heddle's log names, then run `heddle reload`"),
-        );
+        let fix = "adapt the rules that heddle's log names, then run `heddle reload`";
+        checks.push(check().warn(detail, fix));
     }
     checks
 }
@@ -126,12 +123,12 @@ fn check_proxy(report: &Report, setup: &Setup, port: &Port, version: Version) ->
     if !port.is_exposed(is_ipv4) || (setup.installs_nat && has_backends) {
         return None;
     }
-    let proto = if port.is_tcp { protocol::TCP } else { protocol::UDP };
-    let outcomes =
-        [port.last, port.first].map(|end| report.inbound(version, None, proto, Some(end)));
+    let outcomes = [port.last, port.first]
+        .map(|end| report.inbound(version, None, port.protocol(), Some(end)));
     let outcome = outcomes.into_iter().max_by_key(severity)?;
     let traffic = format!("{version} clients of this published port, which the proxy serves");
-    warning(format!("{port} {}", version.to_string().to_lowercase()), &outcome, &traffic)
+    let check = Check::new("firewall", format!("{port} {}", version.to_string().to_lowercase()));
+    (outcome != Outcome::Passes).then(|| check_outcome(check, &outcome, traffic, false, ""))
 }
 
 /// Whether a device other than heddle's has an IPv6 address of global scope.
@@ -141,11 +138,6 @@ fn has_global_ipv6(outside: &Outside) -> bool {
         let columns: Vec<_> = line.split_whitespace().collect();
         matches!(columns[..], [_, _, _, "00", _, device] if device != outside.device && !device.starts_with(&outside.device_prefix()))
     })
-}
-
-fn warning(subject: String, outcome: &Outcome, traffic: &str) -> Option<Check> {
-    let check = || check_outcome(Check::new("firewall", subject), outcome, traffic, false, "");
-    (*outcome != Outcome::Passes).then(check)
 }
 
 /// The worst outcome of one subnet's kinds of traffic.
@@ -179,8 +171,7 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
     let peers = setup.peers.iter().map(|peer| Some(peer.address)).take(MAX_SOURCES);
     let sources: Vec<Option<IpAddr>> =
         if setup.peers.is_empty() { vec![None] } else { peers.collect() };
-    let proto = if port.is_tcp { protocol::TCP } else { protocol::UDP };
-    let evaluate = |from| (report.inbound(version, from, proto, Some(port.first)), from);
+    let evaluate = |from| (report.inbound(version, from, port.protocol(), Some(port.first)), from);
     let (outcome, from) =
         sources.into_iter().map(evaluate).max_by_key(|(outcome, _)| severity(outcome))?;
     let source = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());

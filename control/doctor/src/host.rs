@@ -13,11 +13,10 @@ pub(crate) fn devices(setup: &Setup) -> Vec<Check> {
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name)).ok().flatten();
         let fix = "correct the device, or its settings in the configuration";
         match (link, problem) {
-            (Some(link), _) if !link.up => check.problem(
-                is_used,
-                format!("{kind}: down"),
-                format!("ip link set {} up", shell_word(name)),
-            ),
+            (Some(link), _) if !link.up => {
+                let fix = format!("ip link set {} up", shell_word(name));
+                check.problem(is_used, format!("{kind}: down"), fix)
+            }
             (Some(link), _) if !link.carrier => {
                 check.problem(is_used, format!("{kind}: no carrier"), "check the link's other end")
             }

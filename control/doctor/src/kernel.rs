@@ -25,18 +25,8 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         ("tun", probe_tun, true, "load the module `tun`, and make /dev/net/tun accessible"),
         ("veth", probe_veth, setup.uses_veth, "load the module `veth`"),
         ("af_xdp", probe_af_xdp, setup.requires_xdp, XDP_FIX),
-        (
-            "nftables",
-            probe_nat,
-            needs_nat,
-            "load nf_tables, nft_chain_nat, nft_masq and nft_fib_inet",
-        ),
-        (
-            "conntrack",
-            probe_conntrack,
-            needs_nat,
-            "load nf_conntrack, nf_conntrack_netlink and nft_ct",
-        ),
+        ("nftables", probe_nat, needs_nat, NFTABLES_FIX),
+        ("conntrack", probe_conntrack, needs_nat, CONNTRACK_FIX),
     ];
     let probe_all = || features.map(|(_, probe, ..)| probe().map_err(|error| error.to_string()));
     let missing = missing_capabilities();
@@ -132,5 +122,7 @@ fn install(chains: Vec<Chain>) -> Result<(), Box<dyn Error>> {
     Ok(Nftables::open()?.replace(&table)?)
 }
 
+const NFTABLES_FIX: &str = "load nf_tables, nft_chain_nat, nft_masq and nft_fib_inet";
+const CONNTRACK_FIX: &str = "load nf_conntrack, nf_conntrack_netlink and nft_ct";
 const XDP_FIX: &str =
     "use a kernel with CONFIG_XDP_SOCKETS and CONFIG_BPF_SYSCALL; io = \"auto\" works without them";

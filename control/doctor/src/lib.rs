@@ -10,10 +10,9 @@
 //! | `firewall`, `ports`, `resolvers` | foreign firewall rules, port conflicts, upstream DNS servers |
 //! | `peers`, `probes` | the paths to peers; the probes that need no daemon |
 //! | `spoofing`, `docker_networks` | endpoints whose packets anti-spoofing drops; separate Docker networks with one subnet |
-//! | `node` | the input of `disk`, `docker` and `membership`: free space, the engine and its swarm, the cluster |
+//! | `node` | free disk space, and the input of `docker` and `membership`: the engine and its swarm, the cluster |
 #![forbid(unsafe_code)]
 
-mod disk;
 mod docker;
 mod docker_networks;
 mod firewall;

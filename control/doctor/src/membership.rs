@@ -94,9 +94,8 @@ fn check_clocks(members: &[MemberHealth]) -> Option<Check> {
     let (member, offset_ms) = offsets.max_by_key(|(_, offset_ms)| offset_ms.unsigned_abs())?;
     let check = Check::new("clock", "this host");
     if offset_ms.unsigned_abs() <= MAX_CLOCK_OFFSET_MS {
-        return Some(
-            check.ok(format!("within {} s of other members'", MAX_CLOCK_OFFSET_MS / 1_000)),
-        );
+        let limit = MAX_CLOCK_OFFSET_MS / 1_000;
+        return Some(check.ok(format!("within {limit} s of other members'")));
     }
     let side = if offset_ms > 0 { "behind" } else { "ahead of" };
     let (seconds, name) = (offset_ms.unsigned_abs() / 1_000, &member.name);

@@ -1,13 +1,18 @@
-//! The host as a node of a cluster and of Docker: the input of those checks, and their order.
+//! The host as a node of a cluster and of Docker: the input of those checks, and the check of its disk.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cluster::Health;
+use rustix::fs::statvfs;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Check, disk, docker, membership};
+use crate::{Check, docker, membership};
+
+/// Free space below which the state store cannot grow, and below which a warning is given.
+const FULL_THRESHOLD_MIB: u64 = 1;
+const LOW_THRESHOLD_MIB: u64 = 64;
 
 /// The host as a node of a cluster and of Docker. The body of `GET /v1/cluster/health`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -35,12 +40,31 @@ impl Node {
 
     /// Runs the checks; without a daemon, only that of the disk. Fails if the async runtime cannot start.
     pub fn check(&self) -> io::Result<Vec<Check>> {
-        let mut checks = vec![disk::check(&self.state)];
+        let mut checks = vec![check_disk(&self.state)];
         if let Some(health) = &self.cluster {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             checks.extend(runtime.block_on(docker::check(self, health)));
             checks.extend(membership::check(health));
         }
         Ok(checks)
+    }
+}
+
+fn check_disk(state: &Path) -> Check {
+    let check = Check::new("disk", state.display());
+    // Before the first start, the directory does not exist.
+    let Some(disk) = state.ancestors().find_map(|path| statvfs(path).ok()) else {
+        return check.skip("cannot read the file system's usage");
+    };
+    let free_mib = disk.f_bavail.saturating_mul(disk.f_frsize) >> 20;
+    let fix = "free space on that file system";
+    if free_mib < FULL_THRESHOLD_MIB {
+        check.fail("the disk is full, so changes are refused and a manager cannot vote", fix)
+    } else if disk.f_files > 0 && disk.f_favail == 0 {
+        check.fail("the disk is full: it has no free inodes", fix)
+    } else if free_mib < LOW_THRESHOLD_MIB {
+        check.warn(format!("only {free_mib} MiB are free"), fix)
+    } else {
+        check.ok(format!("at least {LOW_THRESHOLD_MIB} MiB are free"))
     }
 }

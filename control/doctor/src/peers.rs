@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 
 use config::Seed;
-use netdev::netlink::Netlink;
+use netdev::netlink::{Link, Netlink};
 use protocols::path_probe::{Outcome, Path, PathResult};
 
 use crate::{Check, Daemon, Peer, Setup, concurrently, probes};
@@ -34,12 +34,9 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let connections =
         concurrently(cluster_addrs.map(|to| (None, to)).chain(key_addrs).map(connect));
     let (paths, echoes) = tokio::join!(paths(setup, daemon), echoes(setup, daemon));
-    let by_peer = |path| (PathResult::key(path), path);
+    let paths = paths.as_deref().map_err(String::as_str);
     let results = ProbeResults {
-        paths: paths
-            .as_deref()
-            .map(|paths| paths.iter().map(by_peer).collect())
-            .map_err(|reason| &**reason),
+        paths: paths.map(|paths| paths.iter().map(|path| (path.key(), path)).collect()),
         echoes,
         connections: connections.await.into_iter().collect(),
         vxlan_port: setup.vxlan_port,
@@ -71,46 +68,39 @@ async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String
         return Ok(Vec::new());
     }
     let address = setup.underlay.ok_or("the underlay has no address")?;
-    if has_xdp_program(setup) {
+    if has_xdp_program(setup) == Some(true) {
         return Err("an XDP program on the underlay may drop the answers; start heddle".to_owned());
     }
     let local = SocketAddr::new(address, setup.vxlan_port);
     probes::vxlan(local, paths).await.map_err(|error| {
-        let is_taken = error.kind() == std::io::ErrorKind::AddrInUse;
+        let is_taken = error.kind() == ErrorKind::AddrInUse;
         let hint = if is_taken { "; run as root, or start heddle" } else { "" };
         format!("cannot probe from {local}: {error}{hint}")
     })
 }
 
 /// A program that a stopped heddle has left drops heddle's traffic. It may be on a lower device.
-fn has_xdp_program(setup: &Setup) -> bool {
-    let find_program =
-        || {
-            let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
-            let mut netlink = Netlink::open().ok()?;
-            let links = netlink.links().ok()?;
-            let mut pending: Vec<_> = links.iter().filter(|link| link.name == *name).collect();
-            while let Some(link) = pending.pop() {
-                if netlink.xdp(link.index).ok()?.is_some() {
-                    return Some(());
-                }
-                let lower = link.lower.filter(|_| link.vlan.is_some());
-                pending.extend(links.iter().filter(|other| {
-                    other.master == Some(link.index) || Some(other.index) == lower
-                }));
-            }
-            None
-        };
-    find_program().is_some()
+fn has_xdp_program(setup: &Setup) -> Option<bool> {
+    let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
+    let mut netlink = Netlink::open().ok()?;
+    let links = netlink.links().ok()?;
+    let mut pending: Vec<_> = links.iter().filter(|link| link.name == *name).collect();
+    while let Some(link) = pending.pop() {
+        if netlink.xdp(link.index).ok()?.is_some() {
+            return Some(true);
+        }
+        let lower = link.lower.filter(|_| link.vlan.is_some());
+        let is_below =
+            |other: &&Link| other.master == Some(link.index) || Some(other.index) == lower;
+        pending.extend(links.iter().filter(is_below));
+    }
+    Some(false)
 }
 
 /// A running daemon probes by echo itself. Without `CAP_NET_RAW` there are no answers.
 async fn echoes(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
-    let (Some(source), Some(first_peer), false) =
-        (setup.underlay, setup.peers.first(), daemon.is_running())
-    else {
-        return HashMap::new();
-    };
+    let ends = setup.underlay.zip(setup.peers.first()).filter(|_| !daemon.is_running());
+    let Some((source, first_peer)) = ends else { return HashMap::new() };
     let peers: Vec<_> = setup.peers.iter().map(|peer| peer.address).collect();
     probes::echo(source, &peers, first_peer.underlay_mtu).await.unwrap_or_default()
 }

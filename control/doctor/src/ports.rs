@@ -185,6 +185,10 @@ impl Port {
         }
     }
 
+    pub(crate) fn protocol(&self) -> u8 {
+        if self.is_tcp { protocol::TCP } else { protocol::UDP }
+    }
+
     /// Whether it is published for other hosts in an IP version.
     pub(crate) fn is_exposed(&self, is_ipv4: bool) -> bool {
         self.purpose == Purpose::Published
@@ -196,7 +200,7 @@ impl Port {
     /// Whether a listener conflicts with this port. `accepts_ipv4` is called only for a listener at `::`.
     fn collides(&self, other: &Listener, accepts_ipv4: impl Fn(&Listener) -> bool) -> bool {
         let other_ip = other.address.ip();
-        self.is_tcp == (other.protocol == protocol::TCP)
+        self.protocol() == other.protocol
             && (self.first..=self.last).contains(&other.address.port())
             && self.address.is_none_or(|ip| match ip.is_ipv4() == other_ip.is_ipv4() {
                 true => ip == other_ip || ip.is_unspecified() || other_ip.is_unspecified(),

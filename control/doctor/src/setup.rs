@@ -159,17 +159,13 @@ impl Setup {
             },
             unrouted: Vec::new(),
         };
-        let xdp_underlay =
-            devices.iter_mut().find(|device| device.kind == "underlay" && device.uses_xdp());
-        let mut vxlan_on_xdp = false;
-        if let Some((io, underlay)) =
-            xdp_underlay.and_then(|device| device.io.as_mut()).zip(underlay)
-        {
-            vxlan_on_xdp = !has_kernel_vxlan;
-            *io += &format!(
-                "; {} the host's firewall and IPsec policies",
-                describe_bypass(underlay, vxlan_on_xdp)
-            );
+        let underlay_device = devices.iter_mut().find(|device| device.kind == "underlay");
+        let xdp_io = underlay_device.and_then(|device| device.io.as_mut());
+        let xdp_io = xdp_io.filter(|io| io.starts_with("af_xdp")).zip(underlay);
+        let vxlan_on_xdp = xdp_io.is_some() && !has_kernel_vxlan;
+        if let Some((io, underlay)) = xdp_io {
+            let bypass = describe_bypass(underlay, vxlan_on_xdp);
+            *io += &format!("; {bypass} the host's firewall and IPsec policies");
         }
         Self {
             is_assumed: false,
@@ -279,12 +275,6 @@ impl Network {
     }
 }
 
-impl Device {
-    fn uses_xdp(&self) -> bool {
-        self.io.as_ref().is_some_and(|io| io.starts_with("af_xdp"))
-    }
-}
-
 /// The traffic that AF_XDP on the underlay takes before the kernel sees it, with the verb.
 fn describe_bypass(underlay: &Underlay, takes_vxlan: bool) -> String {
     let kinds =
@@ -351,19 +341,10 @@ mod tests {
 
     #[test]
     fn af_xdp_underlay_reports_the_traffic_that_bypasses_the_firewall() {
+        let (masquerade, copy_mode) = ("io = \"af_xdp\"\nmasquerade = true", "af_xdp, copy");
         for (key, io, has_kernel_vxlan, expected) in [
-            (
-                "io = \"af_xdp\"\nmasquerade = true",
-                "af_xdp, copy",
-                false,
-                Some("VXLAN, ESP bypass"),
-            ),
-            (
-                "direct_return = true",
-                "af_xdp, copy",
-                false,
-                Some("VXLAN, ESP, published ports bypass"),
-            ),
+            (masquerade, copy_mode, false, Some("VXLAN, ESP bypass")),
+            ("direct_return = true", copy_mode, false, Some("VXLAN, ESP, published ports bypass")),
             ("", "af_xdp, zero-copy", true, Some("ESP bypasses")),
             ("", "udp", true, None),
         ] {
