@@ -19,11 +19,12 @@ pub(super) struct Dumper {
     /// Kept open: after a change of nftables, closing a netfilter socket waits for an RCU grace period.
     socket: Option<Conntrack>,
     /// The thread that has the socket during a background pass, and the released addresses that it handles.
-    pass: Option<(JoinHandle<(Self, DumpResult)>, BTreeSet<IpAddr>)>,
+    pass: Option<(DumpThread, BTreeSet<IpAddr>)>,
     next_pass: Option<Instant>,
 }
 
 type DumpResult = Result<usize, netlink::Error>;
+type DumpThread = JoinHandle<(Dumper, DumpResult)>;
 
 const DELETION_STEP: &str = "delete outdated conntrack entries";
 
