@@ -103,7 +103,9 @@ impl Api {
             self.allocate_for(kind, &mut patched).await?;
         }
         match kind {
-            Kind::Service => outcome(graceful::update_service(&self.daemon, name, patch)).await?,
+            Kind::Service => {
+                await_change(graceful::update_service(&self.daemon, name, patch)).await?
+            }
             _ => self.daemon.borrow_mut().update(kind, name, patch)?,
         }
         if let Err(error) = self.transfer_to_cluster(kind, name).await {

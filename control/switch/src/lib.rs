@@ -29,7 +29,7 @@ pub mod duplicates;
 mod error;
 mod handoff;
 pub mod health;
-mod host_network;
+pub mod host_network;
 mod host_routes;
 mod multicast;
 mod next_hops;
