@@ -28,7 +28,7 @@ mod cores;
 pub mod duplicates;
 mod error;
 mod handoff;
-pub mod health;
+mod health;
 pub mod host_network;
 mod host_routes;
 mod multicast;
