@@ -24,7 +24,7 @@ impl FdList {
         self.0.get_mut(file.0)?.take()
     }
 
-    /// The remaining descriptors, in order.
+    /// The descriptors that have not been taken yet, in index order.
     pub fn iter(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.0.iter().flatten().map(AsFd::as_fd)
     }

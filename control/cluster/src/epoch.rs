@@ -1,10 +1,10 @@
-//! The epochs of a cluster, which recoveries separate.
+//! Cluster epochs: each disaster recovery after a lost quorum starts a new epoch.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Log indices for each second between two recoveries, as a power of two.
+/// An epoch's first Raft log index is its number shifted by this many bits, which allows 2^20 entries per second between recoveries.
 const INDEX_BITS: u32 = 20;
 
 /// The period between two recoveries. A cluster begins with 0. A later epoch is the time of its
@@ -17,7 +17,7 @@ impl Epoch {
         Self(self.0.saturating_add(1).max(u32::try_from(now.as_secs()).unwrap_or_default()))
     }
 
-    /// Where its log begins. Revisions of views are log indices, and so rise across epochs.
+    /// The first Raft log index of this epoch. Revisions of cluster views are log indices, and so keep rising across epochs.
     pub(crate) fn first_index(self) -> u64 {
         u64::from(self.0) << INDEX_BITS
     }

@@ -35,7 +35,7 @@ use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
 /// The number of hosts in the cluster. The first one receives all input.
 const HOSTS: u64 = 5;
-/// The first host's boot epoch, which most messages must name.
+/// The boot epoch (restart counter) of the fuzzed host. Most messages are accepted only if they carry it.
 const BOOT_EPOCH: u64 = 7;
 /// An upper bound of the messages that one input and the due timers may cause.
 const MAX_MESSAGES: usize = 64;
@@ -111,7 +111,7 @@ pub fn serve(script: &str) {
         parse::<AppendEntriesResponse<HostId>>(line);
         parse::<VoteResponse<HostId>>(line);
         parse::<SnapshotResponse<HostId>>(line);
-        // A member can sign any record of its own.
+        // Any member can sign arbitrary records of its own, so the record decoder must handle any input.
         if let Some((item, text)) = parse::<Item>(line).zip(parse::<Box<RawValue>>(line)) {
             let mut records = Records::default();
             records.read(&item.key(), item.vni(), Some(&text));
@@ -136,7 +136,7 @@ fn parse<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
     Some(serde_json::from_str(&text).expect("it is read again"))
 }
 
-/// The store of a host that is in some empty networks.
+/// A record store for a host that belongs to a few networks without records.
 fn new_store() -> ReplicaStore {
     let authority = Authority::new().expect("keys can be made");
     let replica = new_replica(&authority, HostId(1), 1).expect("the certificate is issued");
@@ -144,7 +144,7 @@ fn new_store() -> ReplicaStore {
     replica
 }
 
-/// An empty store of a host that has a certificate of this CA.
+/// An empty record store for a host whose certificate is issued by `ca`.
 pub(crate) fn new_replica(
     ca: &Authority,
     host: HostId,

@@ -39,12 +39,12 @@ pub struct EndpointRecord {
     pub vni: u32,
     /// The endpoint's name.
     pub name: String,
-    /// Its additional DNS names.
+    /// The endpoint's additional DNS names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
-    /// Its addresses, each with its subnet's prefix length.
+    /// The endpoint's IP addresses, each with its subnet's prefix length.
     pub addresses: Vec<IpNet>,
-    /// Its MAC address.
+    /// The endpoint's MAC address.
     pub mac: String,
 }
 
@@ -53,7 +53,7 @@ pub struct EndpointRecord {
 pub struct Service {
     /// The network's VNI.
     pub vni: u32,
-    /// The keys of `[[service]]`. Its `network` is the owning host's name for the network.
+    /// The service's configuration, with the keys of `[[service]]`. Its `network` is the owning host's name for the network.
     pub body: Value,
 }
 
@@ -68,7 +68,7 @@ pub struct FailingBackend {
     pub backend: String,
 }
 
-/// A record that an API client has put on its host.
+/// A key-value record of plugin data that an API client has stored on a host, for replication to the network's other hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataRecord {
     /// The network's VNI.
@@ -102,10 +102,9 @@ pub struct Records(Map<(String, u32), Arc<Item>>);
 /// All records of another host in the networks that this host is in.
 #[derive(Debug, Default)]
 pub struct RemoteRecords {
-    /// Its records.
+    /// The remote host's endpoints, services, failing backends and plugin data.
     pub records: Records,
-    /// The host's networks whose records have not arrived yet. Records cached before this start stay
-    /// valid there.
+    /// The VNIs of the host's networks whose records have not arrived yet. For these, records cached before the restart stay valid.
     pub awaited: BTreeSet<u32>,
     /// Whether some of its records were dropped for exceeding the size limit.
     pub is_cut: bool,
@@ -116,9 +115,9 @@ pub struct RemoteRecords {
 /// This host's records, and the networks that it subscribes to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalRecords {
-    /// Its records.
+    /// This host's endpoints, services, failing backends and plugin data.
     pub records: Records,
-    /// The VNIs of its overlay networks.
+    /// The VNIs of this host's overlay networks.
     pub networks: BTreeSet<u32>,
 }
 
@@ -158,7 +157,7 @@ impl Records {
         self.0.insert((item.key(), item.vni()), Arc::new(item));
     }
 
-    /// Removes the record with this one's key.
+    /// Removes the record that has the same key and VNI as `item`.
     pub fn remove(&mut self, item: &Item) {
         self.0.remove(&(item.key(), item.vni()));
     }
@@ -202,7 +201,7 @@ impl Records {
             .take_while(move |backend| backend.service == service)
     }
 
-    /// The plugin data in the tables of one name, by key.
+    /// The plugin data records in the tables named `table`, in key order.
     pub fn data<'a>(&'a self, table: &'a str) -> impl Iterator<Item = &'a DataRecord> {
         self.iter_from(format!("{DATA_KEY}{table}/")).map_while(move |item| match item {
             Item::Data(record) if record.table == table => Some(record),
@@ -225,7 +224,7 @@ impl Records {
         }
     }
 
-    /// The records from a key on.
+    /// The records whose keys are at least `key`, in key order.
     fn iter_from(&self, key: String) -> impl Iterator<Item = &Item> {
         self.0.from(&(key, 0)).map(|(_, item)| &**item)
     }

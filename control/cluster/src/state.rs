@@ -75,7 +75,7 @@ pub struct Request {
 pub struct Session {
     /// Higher than that of every earlier session.
     pub generation: u64,
-    /// A random number, because requests from before the restart may still be in flight.
+    /// A random number that distinguishes this run from earlier ones, whose requests may still be in flight.
     pub start: u64,
 }
 
@@ -140,7 +140,7 @@ struct LastReply {
 }
 
 impl Request {
-    /// The leader's request that binds a host to the swarm node with whose token it has joined.
+    /// The request by which the leader associates a newly joined host with the Docker swarm node named in its join token.
     pub(crate) fn bind_admitted(host: HostId, node: SwarmObject) -> Self {
         let asks = vec![CatalogChange::BindNode { host, node }.to_request()];
         Self { host: LEADER, session: Session { generation: 0, start: 0 }, serial: 0, asks }
@@ -237,7 +237,7 @@ impl State {
         self.presence.forget(host);
         self.catalog.forget_host(host);
         self.last_replies.remove(&host);
-        // The removed host knows the gossip keys.
+        // The gossip keys are rotated, because the removed host knows them.
         self.keyring.request_rotation();
     }
 
@@ -266,7 +266,7 @@ impl State {
                 return Reply::Late { generation };
             }
         }
-        // The request may predate the host's removal, and nothing would release its grants.
+        // A request may arrive after its host's removal. It gets no grants, because nothing would release them.
         if self.roster.was_dismissed(host) {
             return Reply::Done { serial, answers: vec![Err(AllocError::NotHeld); asks.len()] };
         }
@@ -311,7 +311,7 @@ impl State {
         now: Duration,
     ) -> Result<(), AllocError> {
         let role = |host| self.roster.members().get(&host).map(|member| member.role);
-        // A member's node determines its role.
+        // Only managers may associate a member with a Docker swarm node, because that node's role determines the member's role.
         if let CatalogChange::BindNode { host, .. } = change
             && (caller != LEADER && role(caller) != Some(Role::Manager) || role(host).is_none())
         {

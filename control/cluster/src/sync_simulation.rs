@@ -40,7 +40,7 @@ struct Size {
     /// A network with more other hosts than this uses relays.
     relay_threshold: usize,
     endpoints: u32,
-    /// Changes per second, and the duration of the changes.
+    /// The rate of endpoint changes, and for how long they are made.
     changes_per_second: u64,
     time: Duration,
     /// The percentage of changes in which a host changes its networks.
@@ -56,7 +56,7 @@ const SMALL: Size = Size {
     endpoints: 120,
     changes_per_second: 50,
     network_change_percent: 1,
-    // Longer than inactive sets are kept.
+    // The idle period is longer than the time for which inactive record sets are kept.
     idle_time: Duration::from_secs(70),
     time: Duration::from_secs(10),
 };
@@ -101,7 +101,7 @@ struct World {
     partitioned: RefCell<BTreeSet<HostId>>,
     /// The propagation delay of each change to each host.
     delays: RefCell<Vec<Duration>>,
-    /// Without headers.
+    /// The bytes of all sync messages, without protocol headers.
     bytes_sent: Cell<usize>,
     faults_per_thousand: Cell<u32>,
     last_boot_epoch: Cell<u64>,
@@ -110,14 +110,14 @@ struct World {
 
 #[derive(Default)]
 struct Host {
-    /// By VNI and name, each with a change count and the time of its last change.
+    /// The host's endpoints by VNI and name, each with a change count and the time of its last change.
     endpoints: BTreeMap<(u32, String), (u32, Instant)>,
     networks: BTreeSet<u32>,
-    /// When it last changed networks. Records that it then finds are old, and not measured.
+    /// When the host last changed networks. Older records that it then receives do not count towards the propagation delay.
     networks_changed_at: Option<Instant>,
-    /// The records that it has of each other host.
+    /// The records that this host has received from each other host.
     remote_records: BTreeMap<HostId, Records>,
-    /// The owner, name and MAC address of each endpoint whose removal it has seen in these networks.
+    /// The owner, name and MAC address of each endpoint whose removal this host has seen in its current networks.
     seen_removed: BTreeSet<(HostId, String, String)>,
 }
 
@@ -132,7 +132,7 @@ impl Host {
         (record(endpoint.vni, &endpoint.name, *number) == *endpoint).then_some(*time)
     }
 
-    /// Adds an endpoint in one of its networks.
+    /// Adds an endpoint in a random one of the host's networks.
     fn add_endpoint(&mut self, id: u32) {
         let vni = *self.networks.iter().choose(&mut Random).unwrap();
         self.endpoints.insert((vni, format!("web-{id}")), (0, Instant::now()));
@@ -450,7 +450,7 @@ fn sync_traffic_per_host_is_independent_of_cluster_size() {
     let Size { hosts, networks, endpoints, changes_per_second, .. } = SMALL;
     let (hosts, networks, endpoints, changes_per_second) =
         (4 * hosts, 4 * networks, 4 * endpoints, 4 * changes_per_second);
-    // Each network has as many hosts and changes, and each host as many networks.
+    // The larger cluster has the same number of hosts and changes per network, and of networks per host.
     let larger =
         Size { hosts, networks, endpoints, changes_per_second, time: SMALL.time / 2, ..SMALL };
     let [small, large] =

@@ -10,9 +10,9 @@ pub const PODMAN_PREFIX: &str = "podman-";
 const PREFIXES: [&str; 3] = ["cni-", "docker-", PODMAN_PREFIX];
 /// A generated name ends in at least this many hexadecimal digits.
 const ID_LEN: usize = 12;
-/// Marks the alias of a pod, which therefore shadows no public domain.
+/// The suffix of a Kubernetes pod's DNS alias, which keeps the alias from shadowing a public domain.
 const POD_SUFFIX: &str = ".pod";
-/// The end of a pod's name that is never cut, because it distinguishes replicas.
+/// How many characters at the end of a pod's name survive truncation, because they distinguish replicas.
 const POD_TAIL_LEN: usize = 8;
 /// Marks the alias of a label. No host name has an underscore.
 const LABEL_SUFFIX: &str = "._label";

@@ -78,7 +78,7 @@ impl Device {
         matches!(self, Self::Handover { .. })
     }
 
-    /// Whether a device that was created for `self` can be reused for `other`.
+    /// Whether a kernel device that was created with this configuration can be reused for the configuration `other`.
     pub fn is_as_good_as(&self, other: &Self) -> bool {
         match (self, other) {
             (

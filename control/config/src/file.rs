@@ -25,7 +25,7 @@ use crate::{
 
 /// Maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 16 << 20;
-/// Bytes of text in which syntax errors are collected.
+/// Syntax errors are collected only within this many bytes after the first error, which bounds the parsing time.
 const ERROR_WINDOW: usize = 64 << 10;
 /// How long a file must have been unmodified before its content is used.
 const SETTLE_TIME: Duration = Duration::from_millis(20);
@@ -55,7 +55,7 @@ pub struct Config {
     pub services: Vec<Arc<Service>>,
     /// Local endpoints, in file order.
     pub ports: Vec<Port>,
-    /// Static remotes, in file order. There may be many, so plans share them.
+    /// Statically configured endpoints on other hosts, in file order. There may be many, so they are shared instead of copied.
     pub remotes: Vec<Arc<Remote>>,
 }
 

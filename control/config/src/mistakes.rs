@@ -4,7 +4,7 @@
 use crate::{Config, Kind, Path, Problem, Rule};
 
 impl Config {
-    /// Returns one warning for each such mistake in the configuration.
+    /// Returns a warning for each configuration error that is tolerated only because the first release accepted it.
     pub fn mistakes(&self) -> Vec<String> {
         let networks = self.networks.iter().map(|object| ("network", &object.name, &object.acl));
         let ports = self.ports.iter().map(|object| ("port", &object.name, &object.acl));

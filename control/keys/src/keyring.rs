@@ -94,7 +94,7 @@ pub(crate) struct Keyring {
     peers: BTreeMap<PeerId, PeerState>,
     by_fingerprint: HashMap<Fingerprint, PeerId>,
     timers: BTreeSet<(Duration, PeerId)>,
-    /// The earliest time for the next first attempt.
+    /// The earliest time at which the first key exchange with another new peer may start, which paces the handshakes.
     next_start: Duration,
     /// State from the previous process, for peers that have not been configured yet.
     saved: HashMap<Fingerprint, peer_state::Saved>,
@@ -103,7 +103,7 @@ pub(crate) struct Keyring {
 
 /// The state that all peers share.
 struct Context {
-    /// The time of the current step.
+    /// The time at which the event being handled occurred.
     now: Duration,
     host: Host,
     policy: KeyPolicy,
@@ -186,7 +186,7 @@ impl Keyring {
         self.cx.next_connection_id()
     }
 
-    /// Events of closed connections are ignored.
+    /// Handles an event of a key exchange connection. Events of closed connections are ignored.
     pub(crate) fn handle_event(&mut self, conn: ConnectionId, event: Event, now: Duration) {
         if let Event::Accepted(from, _) = &event {
             let Some(&id) = self.by_fingerprint.get(from) else { return self.cx.close(conn) };
@@ -209,7 +209,7 @@ impl Keyring {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
-        // Each peer runs once. A timer that is set to `now` again fires in the next call.
+        // Each peer's timer fires at most once per call. A timer that is rearmed for `now` fires in the next call.
         let due = self.timers.iter().take_while(|(due, _)| *due <= now);
         let due: Vec<PeerId> = due.map(|(_, peer)| *peer).collect();
         for peer in due {

@@ -158,7 +158,7 @@ pub struct Sa {
     pub spi: Spi,
     /// The cipher, chosen by the sender.
     pub cipher: Cipher,
-    /// Key and salt.
+    /// The SA's cipher key and nonce salt.
     pub material: KeyMaterial,
     /// Whether packets are sent in UDP.
     pub in_udp: bool,
@@ -201,9 +201,9 @@ pub struct OutboundStatus {
     pub spis: Vec<Spi>,
     /// The SAs' cipher.
     pub cipher: Cipher,
-    /// The time since they were installed.
+    /// The time since the SAs were installed.
     pub age: Duration,
-    /// The time until they expire, unless they are rekeyed.
+    /// The time until the SAs expire, unless they are rekeyed.
     pub left: Duration,
 }
 
@@ -236,7 +236,7 @@ pub enum KeyExchangeError {
     /// This host has no address on the underlay.
     #[error("this host has no underlay address")]
     Offline,
-    /// Too many old epochs are still in their grace period.
+    /// No new SAs can be installed, because too many generations of old inbound SAs are still in their grace period.
     #[error("too many rekeys in a short time")]
     Crowded,
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// The limit on all messages from one host in one connection. Each is a line with at most 255 SPIs.
 pub(crate) const MAX_BYTES_PER_CONNECTION: u64 = 16 << 10;
-/// The longest lifetime that a host can announce. Its peer keeps the SAs that long.
+/// The longest SA lifetime that a host may announce. The peer keeps its inbound SAs for the announced time.
 const MAX_SA_LIFETIME: Duration = Duration::from_secs(366 * 86_400);
 
 /// The messages, in protocol order. `sending` is the SPI of the outbound SA that the sender's first
@@ -27,7 +27,7 @@ pub(crate) enum Message {
         spis: Vec<Spi>,
         sending: Option<Spi>,
     },
-    /// The initiator now sends only with the new epoch.
+    /// The initiator now sends only with the newly negotiated SAs.
     Sending(Spi),
 }
 

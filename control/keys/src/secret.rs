@@ -17,7 +17,7 @@ use crate::message::SaParameters;
 
 /// The start of HKDF's `info` (RFC 5869, 3.2). The number is the version of this derivation.
 const HKDF_LABEL: &[u8] = b"heddle esp 1";
-/// RFC 4106, 4; RFC 7634, 2.
+/// The length of the salt that starts each nonce (RFC 4106, 4; RFC 7634, 2).
 const SALT_BYTES: usize = 4;
 
 /// The exporter secret of one TLS handshake. It is zeroized on drop.

@@ -11,7 +11,7 @@ use crate::{Command, Direction, Identity, PeerId};
 
 pub(crate) const PEER: PeerId = PeerId { port: PortId(7), generation: PortGeneration::FIRST };
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
-/// The number of workers of two hosts.
+/// The number of worker threads on each of the two test hosts.
 pub(crate) const WORKERS: [u8; 2] = [2, 3];
 
 /// An SA's key and salt.
@@ -21,7 +21,7 @@ pub(crate) type Key = Rc<[u8]>;
 #[derive(Default)]
 pub(crate) struct SaTable {
     pub(crate) inbound: HashMap<Spi, Key>,
-    /// By worker.
+    /// The outbound SA of each worker thread.
     pub(crate) outbound: BTreeMap<u8, (Spi, Key)>,
 }
 

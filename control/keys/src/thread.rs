@@ -149,12 +149,12 @@ impl Thread {
 }
 
 impl Batch {
-    /// A batch that installs the SAs of a previous process.
+    /// A batch that reinstalls the SAs inherited from the previous process in a hot restart.
     pub fn inherited(peer: PeerId, commands: Vec<Command>) -> Self {
         Self { peer, commands, confirmation: None }
     }
 
-    /// Confirms that all workers use tables with these commands. The exchange continues only after this call.
+    /// Confirms that all data plane workers have applied this batch. The key exchange continues only after this call.
     pub fn published(self) {
         if let Some((conn, events)) = self.confirmation {
             let _ = events.send((conn, Event::Applied));
@@ -204,7 +204,7 @@ impl Exchanges {
             Request::ReportUsage(usage) => {
                 usage.into_iter().for_each(|usage| self.keyring.report_usage(usage, now()))
             }
-            // The caller may have timed out.
+            // A failed send is ignored, because the caller may have timed out.
             Request::Status(reply) => _ = reply.send(self.keyring.status(now())),
             Request::Save(reply) => {
                 let saved = self.keyring.save(now());
@@ -251,7 +251,7 @@ impl Exchanges {
                 // This fails only after the control thread has exited.
                 let _ = self.commands.send(Batch { peer, commands, confirmation });
             }
-            // The peer has no endpoint in the network, or has not learned of this host yet.
+            // A refusal is expected if the peer has no endpoint in the network, or has not learned of this host yet.
             Action::LogFailure(Peer { address, .. }, failure @ KeyExchangeError::Refused) => {
                 tracing::info!(%address, %failure, "peer refused the key exchange");
             }
@@ -285,7 +285,7 @@ impl Exchanges {
         match listener(address) {
             Ok(listener) => {
                 self.listener = Some(listener);
-                // The address was missing, so outgoing connections have failed too.
+                // While the local address was missing, outgoing connections failed too, so they are retried now.
                 if std::mem::take(&mut self.is_bind_error_logged) {
                     self.keyring.retry(now());
                 }

@@ -35,7 +35,7 @@ struct PinnedFingerprints(RwLock<HashSet<Fingerprint>>);
 pub(crate) struct Tls {
     endpoint: TlsEndpoint,
     pinned: Arc<PinnedFingerprints>,
-    /// It accepts only clients whose certificates are [pinned](Self::pin).
+    /// The server configuration, which accepts only clients whose certificates are [pinned](Self::pin).
     pub(crate) server: Arc<ServerConfig>,
 }
 

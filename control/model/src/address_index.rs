@@ -16,7 +16,7 @@ use super::{Endpoint, MacKey, Model, Remote};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AddressIndex {
     addresses: Map<(SegmentId, IpAddr), MacAddr>,
-    /// By a hash of the name or alias and by MAC address, because both may repeat.
+    /// Keyed by segment, hash of a name or alias, and MAC address, because several endpoints may have the same name.
     names: Map<(SegmentId, u64, MacAddr), ()>,
 }
 
@@ -130,8 +130,7 @@ impl Model {
         Some(&self.remotes.get(&(segment, remote.mac))?.spec.peer)
     }
 
-    /// The names of the endpoints and remotes that have the alias `target`, each with the position of
-    /// that alias among its own.
+    /// The names of the local and remote endpoints that have the alias `target`, each with the index of that alias in its alias list.
     pub fn with_alias(&self, segment: SegmentId, target: &BackendTarget) -> Vec<(&String, usize)> {
         let BackendTarget::Endpoint(alias) = target else { return Vec::new() };
         let with_position = |key: MacKey| {

@@ -10,13 +10,13 @@ use config::service::{Backend, BackendTarget};
 
 use crate::{BackendEligibility, Change, Inventory, Model, Plan, Service};
 
-/// When the backends on a peer are avoided.
+/// The condition under which a peer's backends get no new connections from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Avoidance {
-    /// While their service has a backend that is not avoided.
+    /// The backends are avoided as long as their service has another usable backend.
     IfPossible,
-    /// Unconditionally.
+    /// The backends are avoided even if their service has no other backend.
     Always,
     /// Like [`Self::IfPossible`], but only in the networks whose tunnel to the peer is blocked.
     Tunnels {
@@ -50,7 +50,7 @@ impl Model {
         })
     }
 
-    /// When the backends on a peer are avoided; `None` if they are not.
+    /// The condition under which a peer's backends get no new connections; `None` if they are used normally.
     pub fn avoidance_of(&self, peer: &str) -> Option<Avoidance> {
         self.avoided_peers.get(peer).copied()
     }
@@ -70,7 +70,7 @@ impl Model {
 }
 
 impl Inventory {
-    /// Plans a change of the set of avoided peers; `None` if it is unchanged.
+    /// Plans a change of the peers whose backends get no new connections; `None` if they are unchanged.
     pub fn avoid(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
         if *self.model.avoided_peers == peers {
             return None;

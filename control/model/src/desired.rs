@@ -77,7 +77,7 @@ pub enum Skipped {
 }
 
 impl Skipped {
-    /// Whether only a change of the file can make the object active again.
+    /// Whether the object stays inactive until the configuration file changes.
     pub fn is_for_good(&self) -> bool {
         !matches!(self, Self::Clash { .. } | Self::Unplaced { .. })
     }
@@ -135,12 +135,13 @@ impl Desired {
         (desired, skipped)
     }
 
-    /// Adds the routing keys of the file's networks.
+    /// Sets the NAT and gateway mode settings of the configuration file's networks.
     pub fn route(&mut self, routings: &Routings) {
         self.routings.extend(routings.clone());
     }
 
-    /// Adds the networks' host ports, and the shared link if the host is in a network or a port is published.
+    /// Adds the TAP ports that connect the host's kernel to each network, and the shared egress link if the host is
+    /// attached to a network or a port is published.
     pub fn lead_out(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
         let ports = self.networks().filter_map(|network| outside.host_port(network));
         for port in ports.collect::<Vec<_>>() {
@@ -208,8 +209,8 @@ impl Desired {
         }
     }
 
-    /// Applies the VNIs that the cluster has allocated to overlays with the same name and subnets.
-    /// A network with an explicit VNI keeps it, and that VNI is not applied to another network.
+    /// Applies the VNIs that the cluster has allocated, to the overlays with matching names and subnets. A network with an
+    /// explicit VNI keeps it, and no other network is given that VNI.
     pub fn number(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
         let explicit_vnis: HashSet<Vni> =
             self.networks().filter_map(|network| network.overlay?.vni).collect();
@@ -236,7 +237,7 @@ impl Desired {
         self.occupied_ports = occupied_ports;
     }
 
-    /// All services, of any origin.
+    /// All services: from the configuration file, the API and other cluster hosts.
     pub fn services(&self) -> impl Iterator<Item = &config::Service> {
         self.services.iter().map(|(_, service)| &**service)
     }

@@ -42,13 +42,11 @@ pub enum Change {
         /// The object after the change.
         new: Arc<Endpoint>,
     },
-    /// The underlay is removed or moves to another device, and its port ID is retired. Remaining
-    /// peers get no change of their own.
+    /// The underlay is removed or moves to another device, and its port ID is retired. No separate change is listed for remaining peers.
     UnderlayRemoved(Arc<Underlay>),
-    /// A device becomes the underlay. Remaining peers get no change of their own.
+    /// A device becomes the underlay. No separate change is listed for existing peers.
     UnderlayAdded(Arc<Underlay>),
-    /// The underlay changes, and keeps its port ID and device. Objects that depend on its address
-    /// or MTU may get no change of their own.
+    /// The underlay changes, and keeps its port ID and device. Objects that depend on its address or MTU may not be listed as changed.
     UnderlayChanged {
         /// The object before the change.
         old: Arc<Underlay>,
@@ -93,9 +91,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether it is applied in the removal phase: first to the tables, then to the device, and
-    /// before all additions. A remote has no device, and is removed only after its replacement is
-    /// added.
+    /// Whether this change is applied in the removal phase: first to the forwarding tables, then to the device, and before
+    /// all additions. A remote endpoint has no device, and is removed only after its replacement is added.
     pub fn is_removal(&self) -> bool {
         matches!(
             self,
@@ -107,7 +104,7 @@ impl Change {
         )
     }
 
-    /// Whether it may change which peers share an encrypted network with this host.
+    /// Whether this change may affect which peers share an encrypted network with this host.
     pub fn is_of_sharing(&self) -> bool {
         !self.is_of_remote()
             && !self.is_of_service()
@@ -117,7 +114,7 @@ impl Change {
             )
     }
 
-    /// Whether it concerns a host port, which is added and removed with its network.
+    /// Whether this change concerns the TAP that connects the host's kernel to a network, which is added and removed with the network.
     pub fn is_of_host_port(&self) -> bool {
         match self {
             Self::EndpointAdded(endpoint)
@@ -127,12 +124,12 @@ impl Change {
         }
     }
 
-    /// Whether it concerns only a remote.
+    /// Whether this change concerns only an endpoint on another host.
     pub fn is_of_remote(&self) -> bool {
         matches!(self, Self::RemoteAdded(_) | Self::RemoteRemoved(_) | Self::RemoteChanged { .. })
     }
 
-    /// Whether it concerns only a service, which affects tables but no device.
+    /// Whether this change concerns only a service, which affects forwarding tables but no device.
     pub fn is_of_service(&self) -> bool {
         matches!(
             self,

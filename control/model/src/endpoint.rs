@@ -12,13 +12,13 @@ use crate::overlay::MacKey;
 pub struct Endpoint {
     /// The port ID, which is stable while the device is the same.
     pub id: PortId,
-    /// The generation of the port ID.
+    /// How often the port ID has been reused, which distinguishes this endpoint from earlier owners of the ID.
     pub generation: PortGeneration,
-    /// Its network's segment, [`SegmentId::NONE`] in a trunk network.
+    /// The layer 2 segment of the endpoint's network; [`SegmentId::NONE`] in a trunk network.
     pub segment: SegmentId,
     /// Where the endpoint is defined.
     pub origin: Origin,
-    /// The configuration.
+    /// The endpoint's configuration.
     pub spec: config::Port,
     /// The IP addresses, with their subnets' prefix lengths.
     pub addresses: Vec<IpNet>,
@@ -27,15 +27,14 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// The segment and MAC address that identify it. `None` in a trunk network, which has several
-    /// segments, and for a host port, which has the gateway's MAC address.
+    /// The segment and MAC address that identify the endpoint. `None` in a trunk network, which has several segments, and
+    /// for the host kernel's port, which has the gateway's MAC address.
     pub fn station(&self) -> Option<MacKey> {
         (self.segment != SegmentId::NONE && !self.is_host_port())
             .then_some((self.segment, self.mac))
     }
 
-    /// Whether it is the TAP that connects the host's kernel to the network. It is created and
-    /// removed with the network.
+    /// Whether this is the TAP that connects the host's kernel to the network. Such a port is created and removed with the network.
     pub fn is_host_port(&self) -> bool {
         config::Outside::is_host_port(&self.spec.name)
     }

@@ -51,7 +51,7 @@ pub enum Error {
 struct IdPool {
     what: &'static str,
     range: RangeInclusive<u16>,
-    /// The owners in it are those that the previous process assigned.
+    /// The allocator's state. Its `owners` are the ID assignments inherited from the previous process.
     state: IdPoolState,
     retired: BTreeSet<u16>,
 }
@@ -171,7 +171,7 @@ impl Ids {
         Ok(port)
     }
 
-    /// The generation of a port ID, which identifies MAC entries learned for an earlier owner.
+    /// The reuse count of a port ID, by which MAC table entries learned for an earlier owner are recognized as stale.
     pub fn generation(&self, port: PortId) -> PortGeneration {
         self.generations.get(&port).copied().unwrap_or(PortGeneration::FIRST)
     }

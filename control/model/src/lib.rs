@@ -91,13 +91,13 @@ pub struct Model {
     pub listening: Map<(SegmentId, String), Arc<Service>>,
     /// The index of `residents` and `remotes` by IP address and name.
     pub whereabouts: AddressIndex,
-    /// Pairs of a name and an endpoint whose access rules refer to it.
+    /// An index from each name in an access rule to the endpoints that have such a rule, as a set of pairs.
     acl_references: Map<(String, String), ()>,
-    /// Triples of a segment, a backend without its port, and a service that has this backend.
+    /// An index from each backend, by segment and without its port, to the services that use it, as a set of triples.
     backend_entries: Map<(SegmentId, BackendTarget, String), ()>,
-    /// The non-default routing settings, by network.
+    /// The NAT and gateway mode settings of each network that does not use the defaults.
     routings: Arc<Routings>,
-    /// The avoided peers, by name.
+    /// The peers whose backends get no new connections from this host, by name.
     avoided_peers: Arc<BTreeMap<String, Avoidance>>,
 }
 
@@ -120,7 +120,7 @@ impl Model {
         self.members().filter(move |endpoint| endpoint.spec.network == network)
     }
 
-    /// All endpoints but the host ports.
+    /// All endpoints, except the ports that connect the host's kernel to networks.
     pub fn members(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.endpoints.values().filter(|endpoint| !endpoint.is_host_port())
     }
@@ -130,7 +130,7 @@ impl Model {
         self.endpoints.get(&Outside::host_port_name(network))
     }
 
-    /// How the host routes for a network.
+    /// A network's NAT and gateway mode settings.
     pub fn routing(&self, network: &str) -> &Routing {
         static DEFAULT: Routing = Routing::DEFAULT;
         self.routings.get(network).unwrap_or(&DEFAULT)
@@ -142,8 +142,7 @@ impl Model {
         self.includes_host() && networks.any(|network| Outside::serves(&network.spec))
     }
 
-    /// Whether the host is a member of its networks. Otherwise its link, if there is one, serves
-    /// published ports only.
+    /// Whether the host's kernel is attached to the networks. Otherwise the egress link, if there is one, serves only published ports.
     pub fn includes_host(&self) -> bool {
         self.endpoints.contains_key(OUTSIDE)
             && self.networks.get(OUTSIDE).is_some_and(|link| !link.spec.isolated)
@@ -197,20 +196,20 @@ impl Model {
         endpoint.or_else(uplink).or_else(peer).or_else(underlay).or_else(bridge)
     }
 
-    /// The host port that connects the Linux bridge of this name.
+    /// The TAP port that connects the Linux bridge of this name to its network.
     pub fn bridge_port(&self, bridge: &str) -> Option<&Arc<Endpoint>> {
         let network =
             self.networks.values().find(|network| network.spec.bridge() == Some(bridge))?;
         self.host_port(&network.spec.name)
     }
 
-    /// The name of an endpoint's port in reports. That of a Linux bridge's host port is the bridge's.
+    /// The name of an endpoint's port in reports. The TAP that connects a Linux bridge is shown under the bridge's name.
     pub fn port_name<'a>(&'a self, endpoint: &'a Endpoint) -> &'a str {
         let network = endpoint.is_host_port().then(|| self.networks.get(&endpoint.spec.network));
         network.flatten().and_then(|network| network.spec.bridge()).unwrap_or(&endpoint.spec.name)
     }
 
-    /// The name of each segment: its network's, or parent and VLAN for one that only trunks have.
+    /// The display name of each segment: its network's name or, for a VLAN that only trunks carry, the parent device and VLAN ID.
     pub fn segments(&self) -> HashMap<SegmentId, String> {
         let mut names = HashMap::new();
         for uplink in self.uplinks.values() {

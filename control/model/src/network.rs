@@ -25,10 +25,9 @@ pub struct Network {
     pub origin: Origin,
     /// The configuration, with the resolved MTU.
     pub spec: config::Network,
-    /// The port of heddle's own host stack, which is stable while the segment is. It is unused
-    /// without a gateway.
+    /// The port of the network's gateway, heddle's own IP stack. Its ID is stable while the segment is, and unused without a gateway.
     pub host: PortId,
-    /// The generation of that port ID.
+    /// How often the gateway's port ID has been reused.
     pub host_generation: PortGeneration,
     /// The gateway's MAC address.
     pub gateway_mac: MacAddr,

@@ -31,9 +31,9 @@ pub struct Link {
 pub struct Underlay {
     /// The port ID, which is stable while the device is the same.
     pub id: PortId,
-    /// The generation of the port ID.
+    /// How often the port ID has been reused.
     pub generation: PortGeneration,
-    /// The configuration.
+    /// The underlay's configuration.
     pub spec: config::Underlay,
     /// This host's tunnel address; unspecified while it has none.
     pub address: IpAddr,
@@ -53,26 +53,26 @@ pub struct Underlay {
 pub struct Peer {
     /// The port ID, which is stable while the name is the same, even if the address changes.
     pub id: PortId,
-    /// The generation of the port ID.
+    /// How often the port ID has been reused.
     pub generation: PortGeneration,
     /// Where the peer is defined.
     pub origin: Origin,
-    /// The configuration.
+    /// The peer's configuration.
     pub spec: config::Peer,
-    /// The segments in which it has endpoints, and whose floods it therefore receives.
+    /// The segments in which the peer has endpoints, and whose flooded frames it therefore receives.
     pub segments: BTreeSet<SegmentId>,
 }
 
 /// An endpoint on another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
-    /// Its network's segment.
+    /// The layer 2 segment of the remote endpoint's network.
     pub segment: SegmentId,
     /// The tunnel port of the peer that hosts the remote.
     pub peer: PortId,
     /// Where the remote is defined.
     pub origin: Origin,
-    /// The configuration.
+    /// The remote endpoint's configuration.
     pub spec: Arc<config::Remote>,
     /// The IP addresses, with their subnets' prefix lengths.
     pub addresses: Vec<IpNet>,
@@ -94,7 +94,7 @@ pub struct VniRecord {
 }
 
 impl Default for Link {
-    /// Ethernet, without an address.
+    /// A device with the standard Ethernet MTU and no IP address.
     fn default() -> Self {
         Self { mtu: Some(Mtu::ETHERNET), addresses: Vec::new(), mac: MacAddr::default() }
     }

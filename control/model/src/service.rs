@@ -14,11 +14,11 @@ use super::{Model, Origin};
 /// A service with its addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Its network's segment.
+    /// The layer 2 segment of the service's network.
     pub segment: SegmentId,
     /// Where the service is defined.
     pub origin: Origin,
-    /// The configuration.
+    /// The service's configuration.
     pub spec: Arc<config::Service>,
     /// The listeners, with allocated published ports filled in.
     pub ports: Vec<Listener>,
@@ -33,7 +33,7 @@ pub struct Service {
 /// A backend's run-time status: drain progress and health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BackendStatus {
-    /// The start of its drain, if any, since the Unix epoch.
+    /// When the backend started to drain, as time since the Unix epoch; `None` if it is not draining.
     pub drains_since: Option<Duration>,
     /// Whether the drain has timed out.
     pub is_drained: bool,
@@ -44,13 +44,13 @@ pub struct BackendStatus {
 /// Which connections a backend may serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendEligibility {
-    /// Existing and new connections.
+    /// The backend serves existing and new connections.
     All,
-    /// Existing connections, and new ones only if no other backend accepts any.
+    /// The backend serves existing connections, and gets new ones only if no other backend accepts any.
     Old,
-    /// None, unless no other backend accepts any.
+    /// The backend serves no connections, unless no other backend accepts any.
     Rest,
-    /// None.
+    /// The backend serves no connections.
     Nothing,
 }
 
@@ -90,20 +90,20 @@ impl Service {
         })
     }
 
-    /// Its backends, including the removed ones that drain.
+    /// The service's backends, including removed ones that are still draining.
     pub fn targets(&self) -> impl Iterator<Item = &BackendTarget> {
         let configured_targets = self.spec.backends.iter().map(|backend| &backend.place);
         configured_targets.chain(self.removed.iter().map(|(target, _)| target))
     }
 
-    /// The value of [`Service::removed`] for a service that replaces `old`, or that starts with these `drains`.
+    /// The removed backends that are still draining, for a service that replaces `old` or is restored with these stored `drains`.
     pub(crate) fn removed(
         old: Option<&Self>,
         spec: &config::Service,
         drains: &Drains,
         now: Duration,
     ) -> Vec<(BackendTarget, Duration)> {
-        // Drains time out only in `Inventory::pass`.
+        // Timeouts are evaluated only by the periodic `Inventory::pass`, so an existing service's drains do not end here.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.removed.clone();
         }
@@ -116,7 +116,7 @@ impl Service {
             }
         }
         spec.backends.iter().for_each(|backend| _ = removed.remove(&backend.place));
-        // The clock may have been set back.
+        // A start time in the future is clamped to now, because the clock may have been set back.
         let removed = removed.into_iter().map(|(target, since)| (target.clone(), since.min(now)));
         let is_same_network = old.is_none_or(|old| old.spec.network == spec.network);
         removed
@@ -156,7 +156,8 @@ impl Service {
             let position =
                 |old: &Self| old.spec.backends.iter().position(|b| b.place == backend.place);
             let old_status = old.and_then(|old| old.standings.get(position(old)?));
-            // A backend that is added again starts a new drain. The clock may have been set back.
+            // A backend that is added again starts a new drain. A start time in the future is clamped, because the clock
+            // may have been set back.
             let drains_since = (backend.state == State::Draining).then(|| {
                 let recorded_start =
                     drain_start(&backend.place).filter(|_| old.is_none() || old_status.is_some());

@@ -10,10 +10,10 @@ use ipnet::IpNet;
 use crate::service::Service;
 use crate::{Change, Endpoint, Model, Remote};
 
-/// A backend without its port, and its segment.
+/// The key of the backend index: a segment, and a backend's name or address without its port.
 type Target = (SegmentId, BackendTarget);
 
-/// The limit of `[[service]]`.
+/// The maximum number of backends per service, the same as in the configuration.
 const MAX_BACKENDS: usize = 1000;
 
 impl Model {
@@ -55,8 +55,8 @@ impl Model {
         aliases.iter().any(|alias| self.services_with_backend(target(alias)).next().is_some())
     }
 
-    /// A service with a further backend for each endpoint or remote whose alias it lists. That has
-    /// the weight and state of the alias, or of the endpoint's first alias if several are listed.
+    /// Expands backends that name an alias: adds a backend for each local or remote endpoint with that alias. It gets the
+    /// weight and state of the alias entry; if several of an endpoint's aliases are listed, its first alias applies.
     pub(crate) fn with_selected_backends(
         &self,
         segment: SegmentId,

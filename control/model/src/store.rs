@@ -34,28 +34,27 @@ const RESERVE_NAME: &str = "reserve";
 
 /// Metadata of the file, such as its format.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
-/// Network and address to the owner's name and the end of the quarantine, if any, in nanoseconds
-/// since the Unix epoch.
+/// Maps a network and address to the lease's owner and the end of its quarantine, if any, in nanoseconds since the Unix epoch.
 const LEASES: TableDefinition<'_, (&str, &str), (&str, Option<u64>)> =
     TableDefinition::new("leases");
-// These five map object names to JSON bodies.
+// The next five tables map object names to their JSON bodies.
 const NETWORKS: TableDefinition<'_, &str, &str> = TableDefinition::new("networks");
 const ENDPOINTS: TableDefinition<'_, &str, &str> = TableDefinition::new("endpoints");
 const PEERS: TableDefinition<'_, &str, &str> = TableDefinition::new("peers");
 const REMOTES: TableDefinition<'_, &str, &str> = TableDefinition::new("remotes");
 const SERVICES: TableDefinition<'_, &str, &str> = TableDefinition::new("services");
-/// Namespace and name to the alias of each device that heddle has created or is about to create.
+/// Maps the namespace and name of each device that heddle has created, or is about to create, to its interface alias.
 const DEVICES: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("devices");
 
-/// Overlay network names to VNIs.
+/// Maps overlay network names to VNIs.
 const VNIS: TableDefinition<'_, &str, u32> = TableDefinition::new("vnis");
 
-/// Service and backend to the start of its drain, in nanoseconds since the Unix epoch.
+/// Maps a service and backend to the start of the backend's drain, in nanoseconds since the Unix epoch.
 const DRAINS: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("drains");
 
-/// Service, protocol and target port to the allocated published port.
+/// Maps a service, protocol and target port to the allocated published port.
 const PUBLISHED: TableDefinition<'_, (&str, u8, u16), u16> = TableDefinition::new("published");
-/// Network, table and key to a value of plugin data.
+/// Maps a network, table name and key to a value of plugin data.
 const DATA: TableDefinition<'_, (&str, &str, &str), &str> = TableDefinition::new("data");
 
 /// An error in reading or writing the state.
@@ -363,7 +362,7 @@ impl Edit {
 }
 
 fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
-    // Every file has these two tables.
+    // Every version has created these two tables, so opening them checks that the file is a heddle store.
     read.open_table(LEASES)?;
     read.open_table(DEVICES)?;
     let leases = rows(read, LEASES, |(network, address), (owner, until)| {

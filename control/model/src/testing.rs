@@ -32,7 +32,7 @@ pub(crate) fn link() -> Link {
     Link { addresses: addresses.map(|address| address.parse().unwrap()).into(), ..Link::default() }
 }
 
-/// Plans a file over [`link`], `now` seconds after the epoch.
+/// Plans the configuration `text` with the underlay device [`link`], at `now` seconds after the Unix epoch.
 pub(crate) fn try_plan(old: &Inventory, text: &str, now: u64) -> Result<Plan, Vec<PlanError>> {
     old.plan_over(&desired(text, &[]), &link(), secs(now))
 }

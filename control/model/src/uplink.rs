@@ -21,17 +21,17 @@ use super::Desired;
 pub struct Uplink {
     /// The port ID, which is stable while the device is a parent.
     pub id: PortId,
-    /// The generation of the port ID.
+    /// How often the port ID has been reused.
     pub generation: PortGeneration,
     /// The device's name in heddle's own namespace.
     pub device: String,
-    /// The port's name: the device's, followed by `:parent` if that is the underlay's too.
+    /// The port's name: the device's name, followed by `:parent` if the same device is also the underlay.
     pub name: String,
     /// The I/O backend.
     pub io: Io,
-    /// The largest MTU among its networks.
+    /// The largest MTU among the networks on this uplink.
     pub mtu: Mtu,
-    /// Its segments and their VLAN tagging.
+    /// The uplink's segments and their VLAN tagging.
     pub trunk: Arc<Trunk>,
     /// The MAC ageing time of each segment.
     pub ageing: BTreeMap<SegmentId, Interval>,

@@ -38,11 +38,11 @@ pub use helper::PrivilegedHelper;
 pub enum SandboxProfile {
     /// I/O on open file descriptors only.
     Packets,
-    /// Also opening IP sockets.
+    /// I/O on open file descriptors, and opening IP sockets.
     Talk,
-    /// Also binding ports below 1024.
+    /// I/O, opening IP sockets, and binding ports below 1024.
     Serve,
-    /// Also opening files and starting threads.
+    /// I/O, IP sockets on any port, opening files and starting threads.
     Record,
 }
 
@@ -59,7 +59,7 @@ const CONTROL_CAPS: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::SYS_NICE)
     .union(CapabilitySet::SETPCAP);
 
-/// The warning if a hardening step fails, and the step.
+/// The warning to log if a hardening step fails, and the function that performs the step.
 type HardeningStep = (&'static str, fn() -> io::Result<()>);
 
 /// Drops the privileges that no thread needs and protects the process's memory, which holds keys.
@@ -128,7 +128,7 @@ fn lock_memory() -> io::Result<()> {
     Ok(result?)
 }
 
-/// Drops all other capabilities of the calling thread and of the threads that it starts.
+/// Drops all capabilities except `allowed`, for the calling thread and the threads that it starts.
 fn retain_capabilities(allowed: CapabilitySet) -> io::Result<()> {
     for (_, capability) in allowed.complement().iter_names() {
         // Older kernels don't know all capabilities.

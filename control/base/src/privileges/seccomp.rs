@@ -94,7 +94,7 @@ const SOCKET_CALLS: &[c_long] = &[
     libc::SYS_connect,
     libc::SYS_listen,
     libc::SYS_accept4,
-    // Sets non-blocking mode.
+    // `ioctl` is needed to put sockets into non-blocking mode.
     libc::SYS_ioctl,
 ];
 
@@ -135,7 +135,7 @@ const FILE_AND_THREAD_CALLS: &[c_long] = &[
     libc::SYS_clone3,
     libc::SYS_set_robust_list,
     libc::SYS_rt_sigaction,
-    // To confine the new threads.
+    // These calls let a new thread drop privileges and install its own filter.
     libc::SYS_capget,
     libc::SYS_capset,
     libc::SYS_seccomp,
@@ -202,7 +202,7 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     // The first clock read opens a file to locate the vDSO, which the filter would forbid.
     let _ = clock_gettime(ClockId::Monotonic);
     let mut rules = allow_all(&[BASIC_CALLS, IO_CALLS]);
-    // The third argument of both calls is the protection.
+    // The third argument of `mmap` and `mprotect` holds the protection flags.
     let exec_flag = SeccompCmpOp::MaskedEq(libc::PROT_EXEC.unsigned_abs().into());
     let not_executable = vec![rule(2, exec_flag, 0)?];
     rules.extend([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, not_executable.clone())));

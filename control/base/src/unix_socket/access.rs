@@ -107,7 +107,7 @@ impl Accounts {
     }
 }
 
-/// The line of a text whose `field`, counted from zero, is `value`.
+/// The fields of the passwd(5) or group(5) entry whose field number `field`, counted from zero, equals `value`.
 fn find_entry<'t>(text: &'t str, field: usize, value: &str) -> Option<Vec<&'t str>> {
     let mut entries = text.lines().map(|line| line.split(':').collect::<Vec<_>>());
     entries.find(|fields| fields.get(field) == Some(&value))

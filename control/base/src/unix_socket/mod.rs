@@ -126,7 +126,7 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // If this fails, the next process replaces the stale socket.
+        // If the socket file cannot be removed, the next process replaces it as stale.
         let _ = fs::remove_file(&self.path);
     }
 }

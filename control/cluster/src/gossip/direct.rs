@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crate::HostId;
 
-/// The least interval between probes until the path counts as broken, and from then on. Checks have
-/// no timer: the detector runs at least once per SWIM probe.
+/// The minimum interval between direct probes, before and after a path is declared broken. Path checks have no timer of
+/// their own: the failure detector runs at least once per SWIM probe.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A path is broken when so many probes in a row have had no reply.
@@ -31,7 +31,7 @@ impl PathChecks {
         self.0.entry(host).or_insert(Check { probes: 0, due: now + CHECK_INTERVAL });
     }
 
-    /// Returns whether the path was broken.
+    /// Stops checking the path to `host`. Returns whether the path was considered broken.
     pub(super) fn stop(&mut self, host: HostId) -> bool {
         self.0.remove(&host).is_some_and(|check| check.has_failed())
     }
@@ -53,7 +53,7 @@ impl PathChecks {
 }
 
 impl Check {
-    /// The last probe may still be answered.
+    /// Whether too many probes went unanswered. The latest probe is not counted, because its reply may still arrive.
     fn has_failed(&self) -> bool {
         self.probes > MAX_MISSED_PROBES
     }

@@ -59,7 +59,7 @@ impl Identity for GossipId {
 #[repr(C)]
 pub(super) struct MessageHeader {
     pub(super) from: GossipId,
-    /// The sender's sequence number over all receivers, from one.
+    /// The sender's message counter for replay protection. It starts at one and is shared by all receivers.
     pub(super) sequence: U64,
     /// The sender's incarnation number, which rises with each refutation.
     pub(super) incarnation: U16,
@@ -84,7 +84,7 @@ pub(super) struct MemberState {
     incarnation: U16,
 }
 
-/// The state of a third host.
+/// A gossiped report of the SWIM state of a host other than the sender.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct Update {
@@ -128,8 +128,8 @@ impl MemberState {
         Self { state, incarnation: incarnation.into() }
     }
 
-    /// Whether a host with this incarnation number has yet to refute the state. A dead host cannot
-    /// refute: it takes a new boot epoch.
+    /// Whether a host with this incarnation number still has to refute this state. A host that was declared dead cannot
+    /// refute that, and rejoins with a higher boot epoch instead.
     pub(super) fn is_unrefuted(self, incarnation: u16) -> bool {
         self.state == STATE_DOWN || self.incarnation.get() >= incarnation
     }
@@ -150,14 +150,14 @@ impl MessageHeader {
         self.kind == ACK
     }
 
-    /// A hello, without its sequence number.
+    /// A hello message, which only announces the sender's identity. The sequence number is set when it is sent.
     pub(super) fn hello(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         let state = MemberState::new(State::Alive, 0);
         let (sequence, incarnation) = (U64::ZERO, incarnation.into());
         Self { from, sequence, incarnation, to, state, kind: HELLO, probe: 0, far_end: to }
     }
 
-    /// A direct probe, without its sequence number.
+    /// A direct SWIM probe. The sequence number is set when it is sent.
     pub(super) fn ping(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         Self { kind: PING, ..Self::hello(from, incarnation, to) }
     }

@@ -46,8 +46,8 @@ use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval for a host that [probes slowly](Detector::set_slow_probing).
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Among this many other hosts, all alive, a probe waits up to [`PROBE_SLACK`] for an incoming one, so that
-/// both share a wake-up. That halves the wake-ups, and delays a detection by 0.15 s on average.
+/// With at least this many peers, all alive, a probe is delayed by up to [`PROBE_SLACK`] so that it can be sent when an
+/// incoming probe wakes the thread anyway. That halves the wake-ups, and delays failure detection by 0.15 s on average.
 const LARGE_CLUSTER: usize = 16;
 const PROBE_SLACK: Duration = Duration::from_millis(200);
 const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(60);
@@ -60,7 +60,7 @@ const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(20).expect("it is not zero");
 /// The longest message. Encrypted, it stays below 1,200 bytes, which fits every path.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1_160;
-/// The interval between rounds of hellos to silent hosts. Each round covers a fraction of them.
+/// The interval between rounds of hello messages to unresponsive hosts. Each round covers a fraction of these hosts.
 const HELLO_INTERVAL: Duration = Duration::from_millis(200);
 const HELLO_ROUNDS: usize = 10;
 /// A timer that fires later than this means that this host has stalled.
@@ -113,30 +113,30 @@ pub(crate) struct Detector {
     /// The total time for which this host has stalled.
     stall_time: Duration,
     next_hello: Duration,
-    /// The last host of the previous round of hellos.
+    /// The last recipient in the previous round of hello messages. The next round continues after it.
     last_hello_to: HostId,
     sequence: u64,
-    /// The host that has replied since the last probe.
+    /// The host that has acknowledged this host's latest probe, if any.
     acked_by: Option<GossipId>,
-    /// Whether all hosts are alive and there is nothing to spread, so that no hellos are needed.
+    /// Whether all hosts are alive and no update is waiting to be gossiped, so that no hello messages are needed.
     is_stable: bool,
     may_probe_slowly: bool,
 }
 
 #[derive(Debug)]
 struct Host {
-    /// Its ID with the latest known boot epoch, which is zero until one is known.
+    /// The host's ID with its latest known boot epoch, which is zero until one is known.
     id: GossipId,
     liveness: Liveness,
-    /// Its SWIM state in that boot epoch, which is sent in each message to it.
+    /// The host's SWIM state as seen from here. Each message to the host carries it, so that the host can refute it.
     state: MemberState,
-    /// The boot epoch of its last message, and the replay window for that epoch.
+    /// The boot epoch in the host's last message, and the anti-replay window for that epoch.
     replay_window: (u64, Window),
-    /// Whether it has been sent a hello in reply since the last round.
+    /// Whether this peer was already answered with a hello message in the current round, which limits such replies to one.
     has_hello_reply: bool,
 }
 
-/// The messages and timers that `foca` requests. Times exclude this host's stalls.
+/// The messages and timers that the SWIM library `foca` requests. Times exclude periods in which this host was not running.
 #[derive(Debug, Default)]
 struct Effects {
     now: Duration,
@@ -172,8 +172,7 @@ impl Runtime<GossipId> for Effects {
 }
 
 impl Detector {
-    /// A detector without members. `boot_epoch` should exceed that of the last start; if it does not,
-    /// other hosts correct it.
+    /// A failure detector without members. `boot_epoch` should be higher than at the previous start; otherwise other hosts correct it.
     pub(crate) fn new(host: HostId, boot_epoch: u64, now: Duration) -> Self {
         Self {
             // Zero stands for an unknown boot epoch.
@@ -260,8 +259,7 @@ impl Detector {
         Ok(())
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) must be called. A timer that would have no effect
-    /// waits for the next call.
+    /// When [`handle_timeout`](Self::handle_timeout) must be called next. Timers that would have no effect are ignored, to save wake-ups.
     pub(crate) fn due(&self) -> Duration {
         let is_idle = self.is_stable && self.acked_by.is_some() && self.effects.paths.is_empty();
         let has_slack = is_idle && self.hosts.len() >= LARGE_CLUSTER;
@@ -345,8 +343,8 @@ impl Detector {
         self.effects.incarnation = incarnation;
     }
 
-    /// Sends a hello to a host that has another boot epoch of this one, suspects it, or is itself
-    /// considered dead. Its message may have been a replay, which a fresh exchange reveals.
+    /// Answers with a hello message if the sender has a wrong boot epoch for this host, suspects this host, or is itself
+    /// considered dead. The sender's message may have been a replay, which a fresh exchange reveals.
     fn reply_with_hello(&mut self, from: GossipId, to: GossipId) {
         self.is_stable = false;
         // This host's boot epoch is too low, because the clock was set back.
@@ -377,7 +375,7 @@ impl Detector {
         }
     }
 
-    /// Completes a step, and derives the liveness changes.
+    /// Finishes the handling of a message or timer, and records the resulting changes of liveness.
     fn finish_step(&mut self) {
         // Only this call makes `foca` start or stop probing when members appear or disappear.
         let _ = self.foca.apply_many(iter::empty(), false, &mut self.effects);
@@ -410,8 +408,8 @@ impl Detector {
         }
     }
 
-    /// Sends hellos to suspect hosts, and to a share of the dead and silent ones. A hello carries the
-    /// receiver's state, which the receiver then refutes.
+    /// Sends hello messages to suspect hosts, and to a share of the hosts that are dead or were never heard from. Each
+    /// message tells its receiver how it is seen here, so that the receiver can refute that.
     fn send_hellos(&mut self) {
         let local_id = *self.foca.identity();
         self.hosts.values_mut().for_each(|host| host.has_hello_reply = false);
@@ -481,7 +479,7 @@ fn config() -> Config {
         suspect_to_down_after: SUSPICION_TIMEOUT,
         remove_down_after: None,
         max_packet_size: NonZeroUsize::new(MAX_MESSAGE_BYTES).expect("it is not zero"),
-        // That would also notify hosts that have refuted. Every message carries the receiver's state anyway.
+        // `foca` would also notify hosts that have since refuted their death. Every message carries the receiver's state anyway.
         notify_down_members: false,
         periodic_announce: None,
         periodic_announce_to_down_members: None,

@@ -58,7 +58,7 @@ impl World {
             let start_time = Duration::from_micros(Random.gen_range(0..200_000));
             let mut detector = Detector::new(id, FIRST_BOOT_EPOCH, start_time);
             detector.set_members(&ids, start_time);
-            // As three managers among enough workers do.
+            // In a large cluster, three hosts probe slowly, as its managers would.
             detector.set_slow_probing(host_count >= 19 && id.0 > host_count - 3);
             let peers = ids.iter().filter(|&&other| other != id);
             let peers = peers.map(|&other| Member::alive(GossipId::new(other, FIRST_BOOT_EPOCH)));
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// For each observer, the delay from `since` until it saw the host in this state.
+    /// For each observing host, the delay from `since` until it first saw `host` with this liveness.
     fn detection_times(&self, host: HostId, liveness: Liveness, since: Duration) -> Vec<Duration> {
         let mut times_seen = BTreeMap::new();
         for (time, observer, change) in &self.changes_seen {
@@ -168,7 +168,7 @@ impl World {
     }
 }
 
-/// Stops hosts in quick succession. Returns for each the time until all others declared it dead.
+/// Stops hosts in quick succession. For each stopped host, returns the time until all others declared it dead.
 fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) -> Vec<Duration> {
     let mut times = Vec::new();
     for run in seeds {
@@ -216,7 +216,7 @@ fn dead_host_is_detected_by_all_within_five_seconds() {
     }
 }
 
-/// A probe wakes its sender twice and its receiver once. In a large cluster it may share the first wake-up.
+/// A probe wakes its sender twice and its receiver once. In a large cluster, sending may share a wake-up with an incoming probe.
 #[test]
 fn idle_hosts_wake_only_for_probes() {
     for (hosts, is_slow, expected) in
@@ -333,7 +333,7 @@ fn restarted_host_is_seen_alive_within_a_second() {
         world.stop(HostId(1), Duration::MAX);
         world.advance(10 * SECOND);
         let restarted_at = world.now;
-        // With a clock that was set back, the others know a later boot epoch.
+        // If the host's clock was set back, it restarts with a lower boot epoch than its peers remember.
         let boot_epoch = run % 3 * FIRST_BOOT_EPOCH;
         world.start(HostId(1), boot_epoch);
         world.advance(3 * SECOND);

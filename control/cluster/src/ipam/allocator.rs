@@ -118,7 +118,7 @@ impl Allocations {
         self.networks.iter().map(|(name, network)| network.definition(name))
     }
 
-    /// The networks that have a service with a published port.
+    /// The names of the networks that have a service with a published port.
     pub fn publishing(&self) -> BTreeSet<String> {
         self.ports.held().map(|(_, publisher)| publisher.network.clone()).collect()
     }
@@ -152,7 +152,7 @@ impl Allocations {
             AllocRequest::Claim { network, address } => {
                 let subnet = self.subnet_of(&network, address)?;
                 let number = number(address);
-                // A host that claims an address of its own quarantined block gets the whole block back.
+                // If the address is in a quarantined block that this host released, the host gets the whole block back.
                 let block = subnet.blocks.resting(number, &host).unwrap_or((number, number));
                 match subnet.blocks.claim(block, host, now) {
                     Ok(()) => Ok(addresses(network, block)),
@@ -387,8 +387,7 @@ impl Pool {
 }
 
 impl Subnet {
-    /// Reserves the subnet's first address and, in IPv4, its broadcast address (RFC 1122, 3.2.1.3; RFC
-    /// 4291, 2.6.1).
+    /// Creates a subnet and reserves its first address and, in IPv4, its broadcast address (RFC 1122, 3.2.1.3; RFC 4291, 2.6.1).
     fn new(prefix: IpNet, auto_range: Option<IpNet>, reserved: &[IpAddr], now: Duration) -> Self {
         let prefix = prefix.trunc();
         let (first, last) = range(&prefix);

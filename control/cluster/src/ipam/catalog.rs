@@ -28,17 +28,17 @@ pub const CATALOG_VERSION: u32 = 2;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ServiceDefinition {
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// The name of its network.
+    /// The name of the service's network.
     pub network: String,
-    /// Set by the managers, and higher than that of every earlier change of the catalog.
+    /// The service's version for optimistic concurrency. The managers set it higher than that of every earlier catalog change.
     pub revision: u64,
-    /// The protocol and number of the ports that it publishes on all hosts.
+    /// The IP protocol and port number of each port that the service publishes on all hosts.
     pub ports: Vec<(u8, u16)>,
-    /// The swarm service that it mirrors.
+    /// The Docker swarm service that this service is derived from, if any.
     pub swarm: Option<SwarmObject>,
-    /// The keys of `[[service]]`, as JSON. Managers do not parse it, so all versions agree.
+    /// The service's configuration, as JSON with the keys of `[[service]]`. Managers do not parse it, so all versions store the same.
     pub body: String,
 }
 
@@ -61,30 +61,30 @@ pub enum CatalogChange {
     PutService {
         /// The new definition.
         service: ServiceDefinition,
-        /// `None` for a new service.
+        /// The revision that the existing service must have; `None` if the service must not exist yet.
         expected: Option<u64>,
     },
     /// Removes a service.
     RemoveService {
-        /// Its name.
+        /// The name of the service to remove.
         name: String,
-        /// Its revision.
+        /// The revision that the service must have.
         expected: u64,
     },
     /// Replaces a network's settings.
     UpdateNetwork {
-        /// Its name.
+        /// The name of the network to update.
         name: String,
-        /// As in [`NetworkDefinition`].
+        /// The network's new settings, in the format of [`NetworkDefinition::settings`].
         settings: String,
-        /// `None` for a network that was never updated.
+        /// The revision that the network must have; `None` if it was never updated.
         expected: Option<u64>,
     },
-    /// Records which swarm node a member is. Only managers may do that.
+    /// Associates a cluster member with its Docker swarm node. Only managers may request this.
     BindNode {
-        /// The member.
+        /// The cluster member's ID.
         host: HostId,
-        /// The node.
+        /// The Docker swarm node that runs on the member.
         node: SwarmObject,
     },
 }
@@ -93,9 +93,9 @@ pub enum CatalogChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CatalogEntry {
-    /// A service.
+    /// The definition of a cluster-wide service.
     Service(ServiceDefinition),
-    /// A member and its swarm node.
+    /// A cluster member and the Docker swarm node that runs on it.
     Node(HostId, SwarmObject),
     /// The name and revision of a network that has been updated.
     Network(String, u64),
@@ -109,7 +109,7 @@ pub(crate) struct Catalog {
 }
 
 impl SwarmObject {
-    /// The object `id` of a swarm.
+    /// Identifies the service or node with this `id` in the Docker swarm whose ID is `swarm`.
     pub fn new(swarm: String, id: String) -> Self {
         Self { swarm, id }
     }
@@ -120,13 +120,13 @@ impl SwarmObject {
 }
 
 impl CatalogChange {
-    /// The request that carries it to the managers.
+    /// Encodes this change as an allocation request for the managers.
     pub fn to_request(&self) -> AllocRequest {
         let (name, settings) = (CHANGE_NAME.to_owned(), encode(self));
         AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings }
     }
 
-    /// The change that a request carries; `None` for any other request.
+    /// Decodes the catalog change in an allocation request; `None` for an ordinary request.
     pub(crate) fn of(request: &AllocRequest) -> Option<Self> {
         let AllocRequest::CreateNetwork { name, subnets: None, settings, .. } = request else {
             return None;
@@ -148,17 +148,17 @@ impl CatalogChange {
 }
 
 impl CatalogEntry {
-    /// Whether an item of a view's `networks` carries an entry.
+    /// Whether this element of a cluster view's `networks` is an encoded catalog entry instead of a real network.
     pub fn is_in(envelope: &NetworkDefinition) -> bool {
         envelope.name.starts_with('/')
     }
 
-    /// The entry that it carries; `None` for a network, or an entry of a later version.
+    /// Decodes the catalog entry in a pseudo-network; `None` for a real network, or for an entry from a later version.
     pub fn of(envelope: &NetworkDefinition) -> Option<Self> {
         Self::is_in(envelope).then(|| serde_json::from_str(&envelope.settings).ok()).flatten()
     }
 
-    /// The item of a view's `networks` that carries it.
+    /// Encodes this entry as a pseudo-network, for the `networks` of a cluster view.
     pub fn to_envelope(&self) -> NetworkDefinition {
         let name = match self {
             Self::Service(service) => format!("/service/{}", service.name),
@@ -170,7 +170,7 @@ impl CatalogEntry {
 }
 
 impl Catalog {
-    /// Applies a change, whose result gets `revision`. After an error nothing has changed.
+    /// Applies a change, and sets the changed object's revision to `revision`. An error changes nothing.
     pub(crate) fn apply(
         &mut self,
         change: CatalogChange,
@@ -219,7 +219,7 @@ impl Catalog {
                 CatalogEntry::Network(name, number) => _ = self.networks.insert(name, number),
             }
         }
-        // Releasing cannot fail, and the managers had granted these ports together.
+        // Errors are ignored: releasing ports cannot fail, and the managers had already granted these ports without conflict.
         for service in old_services.values().chain(self.services.values()) {
             let _ = allocations.move_service_ports(Some(service), None, now);
         }
@@ -279,16 +279,16 @@ fn encoded_bytes(service: &ServiceDefinition) -> usize {
 }
 
 fn encode(value: &impl Serialize) -> String {
-    // These types have no maps, whose keys alone can fail to serialize.
+    // Serialization fails only for maps with non-string keys, and these types have none.
     serde_json::to_string(value).unwrap_or_default()
 }
 
 const CHANGE_NAME: &str = "/catalog";
-/// Enough for a service with the most backends that it can have.
+/// The size limit of one encoded change. It fits a service with the maximum number of backends.
 const MAX_CHANGE_BYTES: usize = 256 << 10;
-/// With the networks' settings, a whole view stays within the size of an RPC response.
+/// The size limit of all services. Together with the networks' settings, a full cluster view then fits into one RPC response.
 const MAX_TOTAL_BYTES: usize = 12 << 20;
-/// Names, keys and numbers.
+/// An allowance per catalog entry for its names, JSON keys and numbers.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 const MAX_ID_BYTES: usize = 64;
 

@@ -13,7 +13,7 @@ pub struct AddressBlock {
     pub network: String,
     /// The first address.
     pub first: IpAddr,
-    /// The last address, which equals the first for a single one.
+    /// The last address of the block; equal to `first` in a block of one address.
     pub last: IpAddr,
 }
 
@@ -29,11 +29,11 @@ impl AddressBlock {
 pub struct PortGrant {
     /// The transport protocol's number.
     pub protocol: u8,
-    /// The port.
+    /// The published port number.
     pub port: u16,
     /// The service's name.
     pub service: String,
-    /// Its network's name.
+    /// The name of the service's network.
     pub network: String,
 }
 

@@ -13,7 +13,7 @@ pub type Range = (u128, u128);
 /// quarantined blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeAllocator<Holder> {
-    /// Keyed by their first number.
+    /// The allocated and quarantined blocks, keyed by their first number.
     blocks: BTreeMap<u128, Block<Holder>>,
     /// The end of each quarantine, with the first number of its block.
     #[serde(rename = "resting")]

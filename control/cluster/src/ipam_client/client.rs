@@ -62,7 +62,7 @@ pub(crate) type Operation = (AllocRequest, GrantSender);
 /// The operations that have not been sent to the managers yet.
 struct Queue {
     ops: UnboundedReceiver<Operation>,
-    /// Those that arrived during another request, each with its deadline.
+    /// The operations that were queued while another request was in flight, each with its deadline.
     backlog: VecDeque<(Instant, Operation)>,
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct AllocClient<T> {
     grants: Rc<GrantStore>,
     local_records: Rc<LocalRecordsWatch>,
     queue: Queue,
-    /// When to fetch this host's grants again, after one could not be stored.
+    /// When to fetch this host's grants from the managers again, after a grant could not be written to disk.
     next_review: Option<Instant>,
 }
 
@@ -125,7 +125,8 @@ impl<T: AllocTransport> AllocClient<T> {
         let mut operation = (AllocRequest::Review, ignored_reply());
         let mut reported_networks = None;
         loop {
-            // A review is sent alone: its result would restore a block whose release is in the same batch.
+            // `Review` lists this host's grants, so it is sent alone: its result would restore a block whose release is in
+            // the same batch.
             let is_alone = operation.0 == AllocRequest::Review;
             self.put(&mut sequencer, operation);
             while !is_alone && let Some(operation) = self.queue.take() {
@@ -150,7 +151,7 @@ impl<T: AllocTransport> AllocClient<T> {
     }
 
     fn put(&self, sequencer: &mut RequestSequencer<GrantSender>, (op, reply_to): Operation) {
-        // The managers would refuse the whole batch.
+        // An oversized operation fails here, because the managers would refuse the whole batch for it.
         if !op.is_bounded() {
             return send_result(reply_to, Err(AllocError::TooMuch.into()));
         }
@@ -206,7 +207,7 @@ impl<T: AllocTransport> AllocClient<T> {
     }
 }
 
-/// Whether an operation must be retried until it is applied, because it reflects local state.
+/// Whether an operation must be retried until the managers apply it, because it reports a change that is already in effect here.
 fn must_be_delivered(op: &AllocRequest) -> bool {
     use AllocRequest::{Attend, Return, Review, Unpublish};
     matches!(op, Review | Attend { .. } | Return { .. } | Unpublish { .. })
@@ -225,7 +226,7 @@ fn store_failed(error: &io::Error) -> GrantError {
     GrantError::Unanswered(format!("{FILE_NAME}: {error}"))
 }
 
-/// The caller may have gone.
+/// Delivers an operation's result, unless the caller has stopped waiting for it.
 fn send_result(reply_to: GrantSender, result: Result<Grant, GrantError>) {
     let _ = reply_to.send(result);
 }

@@ -18,16 +18,16 @@ const MIN_FREE_ADDRESSES: usize = 2;
 /// How long to wait before repeating a request that the managers refused.
 pub const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Blocks that are being released, and since when. The host no longer assigns from them. If it
-/// still holds one after a while, the release was lost.
+/// The address blocks that are being returned to the managers, each with the time of the request. No addresses are
+/// assigned from them. If the host still holds a block after a timeout, the request was lost.
 #[derive(Debug, Default)]
 pub struct PendingReleases {
     blocks: Vec<(AddressBlock, Instant)>,
-    /// Each [`PendingGrant`] holds a clone.
+    /// Counts the callers that wait for a grant: each [`PendingGrant`] holds a clone of this `Rc`.
     waiters: Rc<()>,
 }
 
-/// Held by a caller that has sent a request to the managers and will use the grant at once.
+/// A guard held while a caller waits for an address block from the managers, so that the block is not released as unused.
 #[derive(Debug)]
 pub struct PendingGrant {
     since: Instant,
@@ -47,12 +47,12 @@ impl PendingReleases {
         PendingGrant { since: now, _registration: Rc::clone(&self.waiters) }
     }
 
-    /// Whether a seemingly idle block may have been granted to a caller that has not seen the reply yet.
+    /// Whether any caller still waits for a grant. An unused block may then be meant for that caller, and must not be released.
     pub fn is_awaited(&self) -> bool {
         Rc::strong_count(&self.waiters) > 1
     }
 
-    /// Handles a granted block. A release of it from before the request is complete, and is forgotten.
+    /// Notes that `block` was granted again, and forgets any release of it that was started before `grant` was requested.
     pub fn take(&mut self, block: &AddressBlock, grant: &PendingGrant) {
         self.blocks.retain(|(released, since)| released != block || *since >= grant.since);
     }
@@ -85,9 +85,9 @@ pub fn release_request(block: &AddressBlock) -> AllocRequest {
     AllocRequest::Return { network: block.network.clone(), first: block.first }
 }
 
-/// The next request needed before an endpoint can get its addresses: a claim of a `requested` one or,
-/// if `assigns_automatically`, a lease for an IP version without a requested address. `None` if nothing
-/// is missing.
+/// The next request to the managers that is needed before an endpoint can get its addresses: a claim of a `requested`
+/// address or, if `assigns_automatically`, a block lease for an IP version without a requested address. `None` if no
+/// request is needed.
 pub fn missing(
     ipam: &Ipam,
     (network, blocks): (&NetworkDefinition, &[AddressBlock]),
@@ -141,14 +141,15 @@ pub fn rebalance(
         idle_blocks.extend(singles.into_iter().filter(|block| is_free(block)).cloned());
         for block in ranges.into_iter().filter(|block| is_free(block)) {
             let size = ipam.left_in(name, (block.first, block.last), now);
-            // At least as many addresses are kept, so that blocks are not released and leased in turn.
+            // A block is released only if as many free addresses remain, so that the host does not alternate between
+            // releasing and leasing.
             if free_count >= 2 * size && free_count - size >= MIN_FREE_ADDRESSES {
                 free_count -= size;
                 idle_blocks.push(block.clone());
             }
         }
     }
-    // Claims come last, so that a block is available when one is refused.
+    // Claims of specific addresses come after the leases, so that a replacement address is available if a claim is refused.
     let claim = |address| AllocRequest::Claim { network: name.to_owned(), address };
     requests.extend(unclaimed.into_iter().map(claim));
     (requests, idle_blocks)

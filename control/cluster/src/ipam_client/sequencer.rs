@@ -19,7 +19,7 @@ pub struct RequestSequencer<Context> {
 }
 
 impl<Context> RequestSequencer<Context> {
-    /// A sequencer without operations. `start` is a random number.
+    /// A sequencer with no pending operations. `start` is a random number that identifies this run of the process.
     pub fn new(host: HostId, start: u64) -> Self {
         let session = Session { generation: 1, start };
         Self { host, session, serial: 0, in_flight: Vec::new(), queued: VecDeque::new() }
@@ -63,7 +63,7 @@ impl<Context> RequestSequencer<Context> {
                 let context = self.in_flight.drain(..).map(|(context, _)| context);
                 context.zip(answers).collect()
             }
-            // The managers know a session from before this host's restart.
+            // The managers still have a session from before this host's restart, so a higher session generation is needed.
             Reply::Late { generation } if generation >= self.session.generation => {
                 self.session.generation = generation + 1;
                 Vec::new()

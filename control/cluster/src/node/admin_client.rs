@@ -22,7 +22,7 @@ use crate::state::Reply;
 use crate::state::members::{Change, addresses};
 use crate::{HostId, Role};
 
-/// How long a CA rotation waits for members to follow, and how often it asks them.
+/// How long a CA rotation waits for the members to adopt the new CA, and how often it polls them.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(8);
 const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -48,7 +48,7 @@ impl AdminClient {
                 self.managers.call_mutating::<Reply>(ROTATE_KEYS_PATH, &()).await?;
                 return Ok(AdminReply::Done);
             }
-            // The cluster thread executes these itself.
+            // These commands change this host's own membership, so the cluster thread's event loop executes them instead.
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
                 return Err(Error::Member);
             }

@@ -38,19 +38,19 @@ pub(crate) struct NodeCredentials {
     pub(crate) issued_at: Duration,
     /// The address of this host's RPC server and gossip socket.
     pub(crate) listen: SocketAddr,
-    /// The manager that admitted this host, and the only one known until the first view.
+    /// The address of the manager that admitted this host. No other manager is known until the first cluster view arrives.
     #[serde(rename = "sponsor")]
     pub(crate) join_address: SocketAddr,
     #[serde(default)]
     pub(crate) seeds: Vec<Seed>,
     pub(crate) view: View,
-    /// It rises at each start.
+    /// A counter that rises at each start of the daemon, so that other hosts can detect a restart.
     #[serde(default, rename = "start")]
     pub(crate) boot_epoch: u64,
-    /// The newest epoch that this host has followed.
+    /// The newest recovery epoch of the cluster that this host has adopted.
     #[serde(default)]
     pub(crate) epoch: Epoch,
-    /// A revision that a member has and this manager's Raft log lacks, if the log was rolled back.
+    /// If this manager's Raft log was rolled back: a log index that another member has seen and that the log lacks.
     #[serde(default)]
     pub(crate) lost_revision: Option<u64>,
 }
@@ -81,7 +81,7 @@ impl NodeCredentials {
         if managers.is_empty() { vec![self.join_address] } else { managers }
     }
 
-    /// The TLS endpoint that presents these credentials, with what they trust.
+    /// An RPC client that authenticates with these credentials and trusts the cluster's CA and members.
     pub(crate) fn prober(&self, identity: &Identity) -> Result<Prober, Error> {
         let tls = TlsEndpoint::new(certified(&self.admission, identity)?, PROTOCOL);
         let trust = ClusterTrust::from(der(&self.admission.authority)?);

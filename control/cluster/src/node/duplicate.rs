@@ -13,9 +13,9 @@ use super::credentials::NodeCredentials;
 use super::status::Prober;
 use crate::HostId;
 
-/// The startup delay of a host that has moved, if nothing answers at its old address.
+/// How long to wait for a duplicate at this host's registered address. A host that has moved starts this much later.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The timeout behind NAT, where it can delay every restart and must not let the host be declared dead.
+/// The shorter timeout for a host behind NAT. There the check may delay every restart, which must not get the host declared dead.
 const NAT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Looks for another process with this host's identity.
@@ -41,8 +41,8 @@ impl DuplicateCheck {
     }
 }
 
-/// The address of the original, if this host is a clone. It is asked before the membership resumes,
-/// so that a clone neither votes nor releases the original's addresses.
+/// The address of the original host, if this host's state directory is a copy of its. This is checked before the
+/// membership resumes, so that a clone neither votes nor releases the original's addresses.
 pub(crate) async fn find_original(
     credentials: &NodeCredentials,
     identity: &Identity,

@@ -57,18 +57,18 @@ pub(crate) fn start(
     })
 }
 
-/// An eventfd, by which the channel of configurations wakes the thread.
+/// An eventfd that wakes the gossip thread when a new configuration is sent to it.
 struct Wakeup(OwnedFd);
 
 impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
-        // It fails only if the counter is full.
+        // Writing to an eventfd fails only if its counter is full, and then the thread wakes anyway.
         let _ = write(&self.0, &1_u64.to_ne_bytes());
     }
 }
 
 impl Wakeup {
-    /// Waits for a wake-up, a datagram or the timeout. An interrupted wait is a short one.
+    /// Waits for a wake-up, a datagram or the timeout. A signal only makes it return early.
     fn wait(&self, socket: &UdpSocket, timeout: Duration) {
         let mut files = [PollFd::new(&self.0, PollFlags::IN), PollFd::new(socket, PollFlags::IN)];
         let _ = poll(&mut files, Timespec::try_from(timeout).ok().as_ref());
@@ -116,11 +116,11 @@ struct GossipTransport {
     detector: Detector,
     socket: UdpSocket,
     is_v4: bool,
-    /// Sends to hosts of the other IP version, if this one has it.
+    /// A socket for sending to hosts of the other IP version, if this host supports that version.
     other_family_socket: Option<UdpSocket>,
     hosts: BTreeMap<HostId, SocketAddr>,
     cipher: GossipCipher,
-    /// The number of rejected datagrams, and the last reported number with its time.
+    /// The total number of rejected datagrams, and the total that was last reported, with the time of that report.
     rejected: u64,
     last_report: (u64, Instant),
 }

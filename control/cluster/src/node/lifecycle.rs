@@ -70,7 +70,7 @@ pub(crate) enum NodeEvent {
     Dismissed,
     /// Another process with this host's identity is running at this address.
     Duplicate(SocketAddr),
-    /// The managers of a new epoch have replaced this host's grants.
+    /// After a cluster recovery, this host's address blocks and ports were replaced with the list from the new managers.
     GrantsReplaced,
 }
 
@@ -102,9 +102,9 @@ pub(crate) struct LocalNode {
     replica: Rc<ReplicaStore>,
     pub(super) handler: Rc<RpcHandler>,
     tasks: Tasks,
-    /// When a new certificate last showed that this host's clock disagrees with the leader's.
+    /// When a newly issued certificate last showed that this host's clock disagrees with the leader's.
     clock_skew_seen_at: Option<Instant>,
-    /// A manager of a new epoch, until this host has a view of that epoch.
+    /// The address that a recovered cluster's manager has announced. It is tried first until a view from after the recovery arrives.
     announced_manager: Option<SocketAddr>,
     problem: Option<String>,
 }
@@ -283,8 +283,8 @@ impl LocalNode {
         })
     }
 
-    /// The other hosts in each local network. Until the managers list a network, all network peers are
-    /// assumed to be in it.
+    /// The other hosts in each of this host's networks. For a network that the managers have not listed yet, these are all
+    /// hosts that share any network with this one.
     fn network_peers(&self, peers: &BTreeMap<HostId, SocketAddr>) -> NetworkPeers {
         let view = &self.credentials.view;
         let is_member = |host: &&HostId| peers.contains_key(host);
@@ -348,7 +348,7 @@ impl LocalNode {
         self.tasks.alloc_client.spawn_local(client.run(self.host_id()));
     }
 
-    /// Gets this host's grants again and reports its networks, since a recovery may have missed both.
+    /// Fetches this host's grants again and reports its networks, because a cluster recovery may have lost both.
     fn review_grants(&mut self) {
         self.start_alloc_client();
         let (alloc_requests, events) = (self.alloc_requests.clone(), self.event_sender.clone());

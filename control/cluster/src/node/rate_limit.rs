@@ -21,7 +21,7 @@ pub(crate) const BURST: u32 = 64;
 
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
-    /// The theoretical arrival time of each bucket.
+    /// The theoretical arrival time (TAT) of each bucket, as in the generic cell rate algorithm.
     arrival_times: [Instant; BUCKETS],
     /// The last source address of each member, which may differ from its listen address. These are exempt.
     members: BTreeMap<HostId, IpAddr>,
@@ -45,7 +45,7 @@ impl ConnectionLimiter {
         is_admitted
     }
 
-    /// Exempts an address and refunds its connection, once that has authenticated as a member.
+    /// Exempts an address from the rate limit and refunds its last connection, after that connection has authenticated as a member.
     pub(crate) fn exempt(&mut self, host: HostId, from: IpAddr) {
         if self.members.insert(host, from) != Some(from) {
             let arrival_time = self.bucket(from);

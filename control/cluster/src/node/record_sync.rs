@@ -40,7 +40,7 @@ impl SyncTasks {
         Self { replica, events, tasks: BTreeMap::new(), _publisher: publisher }
     }
 
-    /// Syncs from exactly these hosts. `connect` creates the transport for a new one.
+    /// Runs a record sync task for exactly these hosts. `connect` creates the transport for a host that has no task yet.
     pub(crate) fn set_sources<T: SyncTransport + 'static, E>(
         &mut self,
         sources: BTreeMap<HostId, (SocketAddr, Subscriptions)>,

@@ -32,7 +32,7 @@ use crate::{HostId, Role};
 /// The new epoch's log in the state directory, until it replaces the old one.
 const STAGED_FILE_NAME: &str = "managers.redb.new";
 
-/// A new epoch whose log is written but not yet in use.
+/// A prepared recovery: the new Raft log is written to a temporary file, but is not in use yet.
 pub(crate) struct StagedEpoch {
     credentials: NodeCredentials,
     /// The members that have not answered, with their names.
@@ -40,7 +40,7 @@ pub(crate) struct StagedEpoch {
 }
 
 impl StagedEpoch {
-    /// Completes `state` with the members' knowledge, and writes it.
+    /// Updates `state` with what the reachable members report, and writes it to a temporary Raft log.
     pub(crate) async fn prepare(
         mut state: State,
         info: NodeInfo,
@@ -70,7 +70,7 @@ impl StagedEpoch {
         Ok(Self { credentials, unreachable })
     }
 
-    /// Puts the log in place. Raft must not be running.
+    /// Replaces the Raft log with the staged one, and stores the new credentials. Raft must not be running.
     pub(crate) fn commit(self, directory: &Path) -> Result<(NodeCredentials, Recovered), Error> {
         let Self { credentials, unreachable } = self;
         let renamed = directory.rename(STAGED_FILE_NAME, FILE_NAME);
@@ -82,10 +82,10 @@ impl StagedEpoch {
     }
 }
 
-/// Queries the members as a manager of the old epoch, so that no host is fenced off.
+/// Queries the members before a recovery. It authenticates as a manager of the old epoch, so that no host switches epochs yet.
 struct MemberSurvey {
     prober: Prober,
-    /// The other hosts that are members by the state or by this host's view.
+    /// The hosts to query: the members in the state being recovered, and those in this host's last cluster view.
     hosts: BTreeMap<HostId, Member>,
 }
 
@@ -116,7 +116,7 @@ impl MemberSurvey {
         Ok(Self { prober, hosts })
     }
 
-    /// Brings `state` up to the newest view of any member, and returns what each member holds.
+    /// Updates `state` to the newest cluster view of any member, and returns each member's networks, address blocks and ports.
     async fn complete(
         &self,
         state: &mut State,

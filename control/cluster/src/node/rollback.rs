@@ -18,14 +18,14 @@ use crate::rpc::RpcError;
 /// How long after its start a manager trusts members that report a rollback. The limit keeps a faulty
 /// worker from stopping one leader after another.
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
-/// How many members a sole voter asks before it starts, and how long it waits for them.
+/// How many members the only Raft voter asks for their revisions before it starts, and how long it waits for them.
 const MAX_WITNESSES: usize = 32;
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) const EXPLANATION: &str = "this manager's Raft log is older than what members know, so \
     its state directory was rolled back: run `heddle cluster recover`";
 
-/// Compares the revisions of polling members with a running manager's log.
+/// Detects a rolled-back Raft log by comparing it with the view revisions that members send in their polls.
 #[derive(Default)]
 pub(crate) struct RollbackDetector {
     armed_at: Cell<Option<Instant>>,
@@ -38,7 +38,7 @@ impl RollbackDetector {
         self.lost_revision.set(None);
     }
 
-    /// Redirects a member if this manager's log lacks the revision that the member has.
+    /// Redirects a member to another manager if the member's view revision is beyond the end of this manager's Raft log.
     pub(crate) async fn check(&self, manager: &Manager, revision: u64) -> Result<(), RpcError> {
         let lacks_revision = || revision > manager.machine.log.last_index();
         if !lacks_revision() {
@@ -53,8 +53,7 @@ impl RollbackDetector {
     }
 }
 
-/// The highest revision among some members. A sole voter asks before it starts, since it would
-/// commit entries at once.
+/// The highest view revision among a sample of members. A sole voter checks it before starting, since it would commit entries at once.
 pub(crate) async fn newest_revision(
     prober: &Prober,
     members: impl IntoIterator<Item = (HostId, SocketAddr)>,

@@ -99,7 +99,7 @@ impl Admission {
 
 pub(crate) struct RpcHandler {
     pub(super) prober: Prober,
-    /// Closes all connections of members, which then have to authenticate again.
+    /// When notified, all member connections are closed, so that the members have to authenticate again.
     pub(super) revocation: Notify,
     pub(crate) local: LocalStatus,
     pub(crate) rollback: RollbackDetector,
@@ -108,7 +108,7 @@ pub(crate) struct RpcHandler {
     members: RefCell<BTreeMap<HostId, SocketAddr>>,
     pub(super) addresses: HostAddresses,
     pub(super) manager: RefCell<Option<Manager>>,
-    /// The epoch of that manager's log.
+    /// The recovery epoch of the running manager's Raft log.
     epoch: Cell<Epoch>,
 }
 
@@ -166,7 +166,7 @@ impl RpcHandler {
             (KNOWN_VIEW_PATH, _) if is_manager => encode_response(&*self.local.view.borrow()),
             (HOLDINGS_PATH, _) if is_manager => encode_response(&self.local.holdings()),
             (NODE_INFO_PATH, Ok(peer)) => {
-                // Uses the new address before it is committed: managers that cannot reach each other commit nothing.
+                // A member's new address is used before Raft commits it, because managers that cannot reach each other commit nothing.
                 let Member { address, .. } = serde_json::from_slice(body)?;
                 self.addresses.borrow_mut().insert(peer.claims.host, address);
                 self.serve_as_manager(caller, path, body).await
@@ -183,7 +183,7 @@ impl RpcHandler {
     /// Answers a request that only managers answer.
     async fn serve_as_manager(&self, caller: &Caller, path: &str, body: &[u8]) -> Response {
         let manager = self.serving_manager().ok_or_else(|| match path {
-            // A joining host does not retry with other managers.
+            // This refusal is final, so that a joining host reports it instead of retrying with other managers.
             JOIN_PATH => RpcError::refused("the contacted host is not a manager of its cluster"),
             _ => RpcError::Elsewhere(None),
         })?;
@@ -247,15 +247,15 @@ impl Manager {
             self.remove_silent_members(node, prober).await?;
         }
         let host = self.change(Change::Admit(member)).await?;
-        // A host that is not bound gets no certificate.
+        // The certificate is issued only after the member is associated with its Docker swarm node.
         if let Some(node) = node {
             self.command(RaftOperation::Serve(Request::bind_admitted(host, node))).await?;
         }
         self.issue(&caller.certificate, host)
     }
 
-    /// A node that has lost its state directory joins with a new identity. Its former member still has
-    /// its name and address.
+    /// Removes the unreachable members of a Docker swarm node. A node that has lost its state directory rejoins with a new
+    /// identity, and its old member entry would still occupy its name and address.
     async fn remove_silent_members(
         &self,
         node: &SwarmObject,

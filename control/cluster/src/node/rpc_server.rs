@@ -51,7 +51,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
-    /// The host, or why its certificate is not a member's.
+    /// The authenticated cluster member, or the reason why its certificate was not accepted.
     pub(crate) peer: Result<Authenticated, String>,
     pub(crate) address: IpAddr,
     pub(crate) certificate: CertificateDer<'static>,

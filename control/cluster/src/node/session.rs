@@ -29,12 +29,12 @@ use crate::rpc::{FAILOVER_DELAY, KEEPALIVE, MANAGER_TIMEOUT, ManagerClient, RpcC
 use crate::state::members::Member;
 use crate::state::version::VERSION;
 
-/// The first and the longest interval between reports that the managers have not applied.
+/// The initial and the maximum retry interval for reporting this host's address and version until the managers apply them.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(16);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The ways to reach the managers. Clones share them.
+/// The manager addresses and configured seeds through which this host reaches the managers. Clones share them.
 #[derive(Clone)]
 pub(crate) struct ManagerSession {
     pub(crate) managers: ManagerClient,
@@ -47,7 +47,7 @@ impl ManagerSession {
     pub(crate) async fn poll_views(self, mut view: View, events: UnboundedSender<NodeEvent>) {
         // Fetches the stored revision again, because an older version may have stored only part of it.
         (view.revision, view.is_whole) = (view.revision.saturating_sub(1), false);
-        // Connections stay open between their turns, which spares managers a handshake for each poll.
+        // The connection to each manager stays open while others are polled, which saves a TLS handshake per poll.
         let (mut failures, mut clients) = (0, BTreeMap::new());
         for attempt in 0.. {
             let managers = self.managers.addresses.borrow().clone();
@@ -82,7 +82,7 @@ impl ManagerSession {
         }
     }
 
-    /// Polls one manager until a poll is idle or fails. Returns whether the manager has responded.
+    /// Long-polls one manager until a poll fails or times out without an update. Returns whether the manager has responded.
     async fn poll_manager(
         &self,
         client: &mut RpcClient,
@@ -102,10 +102,10 @@ impl ManagerSession {
                 }
                 Ok(Err(RpcError::Dismissed)) => {
                     let _ = events.send(NodeEvent::Dismissed);
-                    // This task is dropped with the membership.
+                    // A failed send is ignored, because this task is dropped when the host leaves the cluster.
                     pending().await
                 }
-                // An idle manager may be cut off from the leader, so the next one is polled.
+                // A manager that has no update may be cut off from the leader, so the next manager is polled.
                 Ok(Ok(None)) => return true,
                 result => {
                     if let Ok(Err(error)) = result {
@@ -193,7 +193,7 @@ impl NodeInfoReporter {
     }
 }
 
-/// Reports this host's entry with backoff. The caller drops the task once the view has it.
+/// Reports this host's member entry to the managers, with backoff. The caller drops the task once the cluster view has the entry.
 async fn report_node_info(session: ManagerSession, member: Member) {
     let (mut pause, mut last_refusal) = (MIN_REPORT_INTERVAL, String::new());
     loop {

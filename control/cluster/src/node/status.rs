@@ -35,23 +35,23 @@ const MAX_PROBES: usize = 256;
 pub(crate) struct StatusRequest {
     /// The sender's address, if it is a manager that the member may not know yet.
     pub(crate) manager: Option<SocketAddr>,
-    /// Whether a leader is to confirm that it has a quorum.
+    /// Whether the receiver, if it is the Raft leader, should confirm that it has a quorum.
     pub(crate) confirms_quorum: bool,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) identity: Fingerprint,
-    /// It differs between two hosts with copies of one state directory.
+    /// The host's restart counter. It differs between two hosts that run with copies of one state directory.
     #[serde(rename = "start")]
     pub(crate) boot_epoch: u64,
     pub(crate) revision: u64,
     pub(crate) authority: Fingerprint,
-    /// Its clock, in Unix time.
+    /// The responding host's clock, in Unix time.
     pub(crate) time: Duration,
-    /// The source address of the request.
+    /// The requester's source IP address, as the responding host saw it.
     pub(crate) seen_as: IpAddr,
-    /// Whether it is the leader and has a quorum, if that was asked for.
+    /// Whether the responding host is the Raft leader and has a quorum. It is checked only if the request asks for it.
     pub(crate) has_quorum: bool,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct LocalStatus {
     boot_epoch: u64,
     grants: Rc<GrantStore>,
     pub(crate) view: RefCell<View>,
-    /// The address that a manager of the newest epoch has announced, until the node takes it.
+    /// The address that a recovered cluster's manager has announced, kept until the next reconciliation reads it.
     pub(crate) announced_manager: Cell<Option<SocketAddr>>,
 }
 

@@ -167,7 +167,7 @@ type Job = Box<dyn FnOnce(&mut EventLoop) -> Pin<Box<dyn Future<Output = ()> + '
 
 enum Request {
     Run(Job),
-    /// Local records do not wait for jobs.
+    /// New local records are published at once, without waiting behind queued jobs.
     Publish(records::LocalRecords),
 }
 
@@ -198,7 +198,7 @@ impl Thread {
         let mut credentials = NodeCredentials::load(&directory).map_err(system_error)?;
         if let Some(credentials) = &mut credentials {
             credentials.boot_epoch = boot_epoch_after(credentials.boot_epoch);
-            // Stored before other hosts see it. If that fails, later starts rely on the clock.
+            // The new boot epoch is stored before other hosts see it. If storing fails, later starts rely on the clock for a higher one.
             if let Err(error) = credentials.store(&directory) {
                 tracing::warn!(%error, "cannot store the new boot epoch yet");
             }
@@ -265,14 +265,14 @@ impl Thread {
     pub fn introduce(&self, info: NodeInfo, seeds: Vec<Seed>) {
         self.queue::<()>(async |event_loop, _| {
             event_loop.set_node_info(info, seeds).await;
-            // These come once a second, and then replace the timer's wake-ups.
+            // The daemon calls this once a second, so the reconciliation timer is postponed to save its wake-ups.
             if event_loop.member.is_some() {
                 event_loop.next_reconcile += RECONCILE_INTERVAL;
             }
         });
     }
 
-    /// The grants that this host holds.
+    /// The address blocks and published ports that the managers have granted to this host.
     pub fn held(&self) -> HeldGrants {
         self.grants.borrow().clone()
     }
@@ -282,7 +282,7 @@ impl Thread {
         self.service_thread.ask(Request::Publish(records));
     }
 
-    /// Queues a job, and returns the channel for its result. The caller may drop that.
+    /// Queues a job for the cluster thread, and returns a channel for its result. The caller may drop the channel.
     fn queue<T: Send + 'static>(
         &self,
         job: impl AsyncFnOnce(&mut EventLoop, oneshot::Sender<T>) + Send + 'static,
@@ -299,7 +299,7 @@ struct EventLoop {
     events: UnboundedSender<ClusterEvent>,
     member: Option<LocalNode>,
     admin_tasks: JoinSet<()>,
-    /// The host that this one was found to be a clone of.
+    /// The address of the original host, if this host was found to run with a copy of its state directory.
     clone_of: Option<SocketAddr>,
     next_reconcile: Instant,
 }
@@ -338,14 +338,14 @@ impl EventLoop {
         }
     }
 
-    /// Drops a membership that belongs to the original host, without notifying the managers.
+    /// Deletes cluster membership that was copied from another host, without notifying the managers.
     async fn leave_as_duplicate(&mut self, original: SocketAddr) {
         tracing::error!("this host has left its cluster: {}", duplicate::explanation(original));
         self.clone_of = Some(original);
         self.forget().await;
     }
 
-    /// Runs requests to the managers as a task of their own.
+    /// Runs `work`, which sends admin requests to the managers, in a separate task, and sends its result to `reply_to`.
     fn delegate<T: 'static, E: From<Error> + 'static>(
         &mut self,
         reply_to: oneshot::Sender<Result<T, E>>,
@@ -395,7 +395,7 @@ impl EventLoop {
         Ok(AdminReply::Done)
     }
 
-    /// Clears grants that remain from a membership whose end was interrupted by a power loss.
+    /// Clears address and port grants that remain because a power loss interrupted leaving the cluster.
     fn clear_stale_grants(&self) -> Result<(), Error> {
         if self.member.is_some() {
             return Ok(());
@@ -449,7 +449,7 @@ impl EventLoop {
 
     /// Ends the membership and deletes its stored state.
     async fn forget(&mut self) {
-        // Other hosts may get these grants before this host joins again.
+        // The grants are cleared, because the managers may give them to other hosts before this host joins again.
         if let Err(error) = self.resources.grants.change(|held| *held = HeldGrants::default()) {
             tracing::error!(%error, "cannot clear this host's stored cluster allocations");
         }

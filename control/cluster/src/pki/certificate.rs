@@ -108,7 +108,7 @@ impl Authority {
         self.issue_in(Epoch::default(), presented, claims, now)
     }
 
-    /// Issues a certificate in an epoch, which it carries as a second DNS name.
+    /// Issues a host certificate for a recovery epoch, whose number is encoded as a second DNS name.
     pub(crate) fn issue_in(
         &self,
         Epoch(epoch): Epoch,
@@ -161,7 +161,7 @@ pub fn issued(presented: &CertificateDer<'_>, authority: &CertificateDer<'_>) ->
     }
 }
 
-/// The epoch that a certificate states, without verifying it. Earlier releases state none.
+/// The recovery epoch in a certificate, which is not verified here. Certificates of earlier releases have none, which means epoch 0.
 pub(crate) fn epoch_of(presented: &CertificateDer<'_>) -> Epoch {
     let parse = |name: &str| name.strip_suffix(EPOCH_SUFFIX)?.parse().ok();
     let certificate = EndEntityCert::try_from(presented).ok();

@@ -34,7 +34,7 @@ pub struct Token {
 pub struct BadToken;
 
 impl Token {
-    /// The token with which a swarm node joins in this token's role. The IDs must be alphanumeric.
+    /// Derives a join token that is valid only for this Docker swarm node, with the same role. The node's IDs must be alphanumeric.
     pub fn for_node(&self, node: &SwarmObject) -> Result<Self, BadToken> {
         let secret = node_secret(&self.secret, node);
         let is_valid = node_of(&secret).as_ref() == Some(node);

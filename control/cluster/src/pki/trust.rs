@@ -27,7 +27,7 @@ pub(crate) struct ClusterTrust(Arc<Mutex<Anchors>>);
 struct Anchors {
     authority: CertificateDer<'static>,
     members: BTreeMap<[u8; 32], HostClaims>,
-    /// The highest epoch of this host and of all that it has authenticated.
+    /// The highest recovery epoch of this host and of all hosts that it has authenticated.
     epoch: Epoch,
     /// Whether a manager has presented another CA since the last renewal.
     has_seen_other_authority: bool,
@@ -36,7 +36,7 @@ struct Anchors {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Authenticated {
     pub(crate) claims: HostClaims,
-    /// The epoch in which its certificate was issued.
+    /// The recovery epoch in which the host's certificate was issued.
     pub(crate) epoch: Epoch,
 }
 
@@ -48,8 +48,8 @@ impl From<CertificateDer<'static>> for ClusterTrust {
 }
 
 impl ClusterTrust {
-    /// Authenticates the owner of `leaf`, which was presented with `chain`, and notes its epoch.
-    /// The error is that of the CA's verification, if the certificate is not a member's either.
+    /// Authenticates the owner of `leaf`, which was presented with `chain`, and records its recovery epoch. If neither the
+    /// CA nor the member table accepts the certificate, the CA's verification error is returned.
     pub(crate) fn authenticate(
         &self,
         leaf: &CertificateDer<'_>,
@@ -62,7 +62,8 @@ impl ClusterTrust {
             Err(error) => {
                 let claims = anchors.member(leaf, chain).ok_or(error)?;
                 if claims.role == Role::Worker {
-                    // Nothing vouches for the epoch, and a worker must not be able to depose managers.
+                    // The CA has not verified this certificate, so its epoch is capped: a worker must not be able to
+                    // demote managers by claiming a recovery.
                     epoch = epoch.min(anchors.epoch);
                 } else if let [authority, _] = chain {
                     anchors.has_seen_other_authority |= *authority != anchors.authority;
@@ -74,7 +75,7 @@ impl ClusterTrust {
         Ok(Authenticated { claims, epoch })
     }
 
-    /// Authenticates a cluster certificate in PEM, optionally followed by an identity.
+    /// Authenticates a cluster certificate in PEM, optionally followed by the host's self-signed identity certificate.
     pub(crate) fn authenticate_pem(&self, chain: &str, now: Duration) -> Result<HostClaims, Error> {
         let identity = CertificateDer::pem_slice_iter(chain.as_bytes()).nth(1).transpose()?;
         Ok(self.authenticate(&der(chain)?, identity.as_slice(), now)?.claims)
@@ -115,7 +116,7 @@ impl ClusterTrust {
 }
 
 impl Anchors {
-    /// The member whose identity is the last of `chain` and has the key of `leaf`.
+    /// The claims of the member whose identity certificate ends `chain`, if that has the same public key as `leaf`.
     fn member(
         &self,
         leaf: &CertificateDer<'_>,
@@ -141,7 +142,7 @@ mod tests {
     const WORKER: HostClaims = HostClaims { host: HostId(67), role: Role::Worker };
     const MANAGER: HostClaims = HostClaims { host: HostId(1), role: Role::Manager };
 
-    /// Trusts a CA, and one worker by its identity.
+    /// Trust anchors with this CA, and with one worker whose identity certificate is pinned.
     fn trust(authority: &Authority, worker: &CertificateDer<'_>) -> ClusterTrust {
         let member = Member { fingerprint: fingerprint(worker), ..member(67, Role::Worker) };
         let trust = ClusterTrust::from(der(&authority.certificate).unwrap());

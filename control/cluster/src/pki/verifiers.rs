@@ -67,7 +67,7 @@ pub(crate) enum Rejection {
     NoManager,
     #[error("that host was a manager before the cluster's last recovery")]
     OldEpoch,
-    /// As `NoManager`, but a joining host does not wait for that to change.
+    /// The peer is a worker. Unlike `NoManager`, this is final: a joining host does not retry.
     #[error("that host is a worker")]
     Worker,
 }

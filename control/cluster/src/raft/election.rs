@@ -21,16 +21,17 @@ use super::transport::{PRE_VOTE, RaftLink};
 use super::types::{LEADER_LEASE, LogId, RPC_TIMEOUT, Random, VOTE_TIMEOUT};
 use crate::HostId;
 
-/// Heartbeats are most of what an idle leader does beyond the work of any member.
+/// The leader's heartbeat interval. It is long, because heartbeats are most of an idle leader's extra CPU time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay of a pre-vote after the leader's lease ends, and between two pre-votes.
 const PRE_VOTE_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(300);
-/// After this long, a follower starts an election without a pre-vote. Managers of the first release
-/// answer none.
+/// A follower that has had no heartbeat for this long starts an election without a pre-vote, which managers of the first
+/// release do not support.
 const FALLBACK_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
 
-/// Asks whether the sender would get a vote. The response is a boolean, or null.
+/// A Raft pre-vote request: asks whether the receiver would vote for the sender. The response is a boolean, or null if its
+/// Raft has failed.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PreVote {
     last_log: Option<LogId>,
@@ -39,7 +40,7 @@ pub(crate) struct PreVote {
 struct Leadership {
     is_leader: bool,
     leader: Option<HostId>,
-    /// The time since its last heartbeat, or since this manager's last vote.
+    /// The time since the leader's last heartbeat, or since this manager last voted.
     idle_time: Duration,
 }
 
@@ -52,7 +53,7 @@ impl Manager {
                 self.send_heartbeats().await;
                 Duration::ZERO
             } else if idle_time <= LEADER_LEASE {
-                // Short enough to send the first heartbeats after winning an election.
+                // Without a known leader the sleep is capped, so that this manager sends heartbeats in time if it wins the election.
                 let remaining = LEADER_LEASE - idle_time + Random.gen_range(PRE_VOTE_DELAY);
                 if leader.is_some() { remaining } else { remaining.min(RPC_TIMEOUT) }
             } else {
@@ -69,7 +70,8 @@ impl Manager {
         }
     }
 
-    /// Returns when this manager is no longer the leader. Reading the metrics costs less than a query of Raft.
+    /// Sends heartbeats until this manager is no longer the leader. It reads openraft's metrics, which is cheaper than
+    /// querying its state.
     async fn send_heartbeats(&self) {
         while self.raft.trigger().heartbeat().await.is_ok() {
             sleep(self.until_next(HEARTBEAT_INTERVAL)).await;
@@ -100,7 +102,7 @@ impl Manager {
             let Some(node) = membership.get_node(&voter) else { continue };
             let (mut link, request) = (connect(voter, node), PreVote { last_log: self.last_log() });
             responses.spawn_local(async move {
-                // A manager that does not know the request refuses.
+                // An older manager that does not support pre-votes counts as voting no.
                 let response = link.call(PRE_VOTE, &request).await;
                 (voter, response.unwrap_or_else(|error| (!error.is_transient()).then_some(false)))
             });

@@ -129,7 +129,7 @@ impl LogStore {
     pub(crate) fn entries_after(&self, snapshot: Option<LogId>) -> Vec<Entry> {
         let log = self.0.log.borrow();
         let entries = log.entries.range(snapshot.map_or(0, |last| last.index + 1)..);
-        // Entries with lower IDs remain from a log that a leader's snapshot has replaced.
+        // Entries with a lower log ID than the snapshot are left over from a log that a leader's snapshot has replaced.
         let newer = entries.map(|(_, entry)| entry).filter(|entry| Some(entry.log_id) > snapshot);
         newer.cloned().collect()
     }
@@ -143,8 +143,8 @@ impl LogStore {
         logged.or(stored.map(|set| set.membership())).is_some_and(|set| set.voter_ids().eq([host]))
     }
 
-    /// Makes a manager that was the leader stand for election again. openraft would resume its term,
-    /// and with a rolled-back log it would then write other entries under the IDs of committed ones.
+    /// Forces a restarted leader to stand for election again. openraft would resume its old term, and with a rolled-back
+    /// log it would then write different entries under the log IDs of committed ones.
     pub(crate) fn resign(&self, host: HostId) -> Result<(), Error> {
         match self.0.read::<Vote>(VOTE_KEY)? {
             Some(vote) if vote.is_committed() && vote.leader_id.node_id == host => {
@@ -164,7 +164,7 @@ impl LogStore {
 }
 
 impl Storage {
-    /// `None` if nothing was written to the table yet.
+    /// Opens a redb table for reading; `None` if nothing was written to it yet.
     fn open_table<K: Key, V: Value>(
         &self,
         table: TableDefinition<'_, K, V>,
@@ -227,7 +227,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         Ok(self.0.read(VOTE_KEY).map_err(|error| StorageIOError::read_vote(&error))?)
     }
 
-    /// The state machine is in memory, and without this would revert to the snapshot in a restart.
+    /// The state machine is in memory, so without the stored commit index it would revert to the last snapshot at a restart.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         Ok(self.0.put(COMMITTED_KEY, &committed).map_err(|error| StorageIOError::write(&error))?)
     }

@@ -173,11 +173,11 @@ impl Manager {
         loop {
             let has_snapshot = self.machine.is_kept();
             if !has_snapshot && self.machine.state().roster.authority().is_some() {
-                // With a snapshot, the CA is available at startup, which managers with expired certificates need.
+                // A snapshot makes the CA available right at startup, which a manager needs to renew its own expired certificate.
                 let _ = self.raft.trigger().snapshot().await;
             }
             let is_settled = self.step_membership().await;
-            // openraft needs its tick only for a leader that has removed itself to step down.
+            // openraft's periodic tick is enabled only during membership changes: a leader that has removed itself needs it to step down.
             self.raft.runtime_config().tick(!is_settled);
             if is_settled && has_snapshot {
                 // An error means that Raft has stopped.
@@ -219,7 +219,7 @@ impl Manager {
         self.command(RaftOperation::Turn { secret, is_wished: force }).await
     }
 
-    /// Makes the next change of the Raft membership. Returns whether this manager has none left to make.
+    /// Makes the next pending change to the Raft voters and learners. Returns whether this manager has no change left to make.
     async fn step_membership(&self) -> bool {
         let metrics = self.raft.metrics().borrow().clone();
         if metrics.current_leader != Some(self.host_id) {

@@ -25,8 +25,7 @@ pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
     Ok(machine.state().clone())
 }
 
-/// Fills an empty log with the first state of an epoch, in which `host` is the only voter. Returns
-/// that host's view.
+/// Initializes an empty Raft log with the recovered state, and with `host` as the only voter. Returns that host's cluster view.
 pub(crate) async fn begin(
     log: &LogStore,
     state: &State,

@@ -29,18 +29,18 @@ const RECENT_VIEWS: usize = 8;
 pub struct StateMachine {
     applied: Rc<RefCell<Applied>>,
     pub(crate) log: LogStore,
-    /// Notifies of each change of the view.
+    /// Wakes the long polls at each change of the cluster view.
     pub(super) counters: Rc<watch::Sender<ViewCounters>>,
     /// The latest views, newest first. A host that has one of them gets an incremental update.
     recent_views: Rc<RefCell<VecDeque<View>>>,
 }
 
-/// The positions of the latest changes that hosts are notified of.
+/// Counters that identify the latest changes of the cluster view, on which long polls wait.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ViewCounters {
     /// The log index of the last change that concerns all hosts.
     general: u64,
-    /// The number of changes of network membership.
+    /// How often any host has joined or left an overlay network.
     network_changes: u64,
 }
 
@@ -310,7 +310,7 @@ mod tests {
         sizes
     }
 
-    /// The first published port brings all hosts into one network.
+    /// Publishing the first port makes all hosts join the same network at once.
     #[test]
     fn view_updates_are_batched_when_many_hosts_join_a_network() {
         types::seed(67);

@@ -32,8 +32,7 @@ pub(crate) struct SnapshotMessage {
     pub(super) state: Box<RawValue>,
 }
 
-/// The address of each host. One that a host reported itself applies until the managers commit a
-/// new one.
+/// The address of each host. An address that a host has reported directly is used until the managers commit a new one.
 pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
 
 /// Carries RPCs to one other manager.
@@ -70,7 +69,7 @@ pub(super) struct RaftTransport<F>(pub(super) F);
 pub(super) struct RaftConnection<L> {
     to: HostId,
     link: L,
-    /// The index up to which it has acknowledged entries.
+    /// The highest Raft log index that the follower has acknowledged.
     acknowledged: Option<u64>,
 }
 

@@ -37,7 +37,7 @@ pub type StorageError = openraft::StorageError<HostId>;
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a voter has to store its vote and respond.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_400);
-/// For so long after a heartbeat, a follower votes for no other manager.
+/// For this long after a heartbeat from the leader, a follower votes for no other manager.
 pub(super) const LEADER_LEASE: Duration = Duration::from_secs(2);
 
 /// The Raft configuration. A snapshot is taken every `entries` entries, and an eighth of that number
@@ -46,7 +46,8 @@ pub fn config(entries: u64) -> Config {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: "heddle".to_owned(),
-        // Without its timers (see `election`), openraft uses the three times only in these roles.
+        // openraft's timers are replaced by the `election` module, so its three intervals only set the RPC timeout, the
+        // vote timeout and the leader lease.
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
@@ -96,7 +97,7 @@ impl RngCore for Random {
     }
 }
 
-/// The version of the trait that `foca` uses.
+/// Implements the random number trait in the `rand` version that the SWIM library `foca` uses.
 impl rand_core::TryRng for Random {
     type Error = Infallible;
 

@@ -27,7 +27,7 @@ pub(crate) enum RecordScope {
     All,
 }
 
-/// What is requested from a host, by VNI.
+/// For each VNI, which records are requested from a peer: only its own, or all that it can relay.
 pub(crate) type Subscriptions = BTreeMap<u32, RecordScope>;
 
 /// The live hosts to sync from, with the subscriptions for each. Networks with more than
@@ -106,7 +106,7 @@ mod tests {
         }
     }
 
-    /// The second case has lost every third host.
+    /// The second case checks the relay graph after every third host has failed.
     #[test]
     fn records_reach_a_thousand_hosts_within_seven_hops() {
         let hosts_before = (1..=1_000).map(HostId);

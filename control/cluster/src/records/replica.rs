@@ -33,10 +33,9 @@ pub(crate) use sync_session::{SyncTransport, sync_from};
 /// How many versions of a record set are remembered. A host that has none of them receives the
 /// whole set.
 const VERSION_HISTORY: usize = 32;
-/// How long a record set is kept that is not in effect: the managers may not have reported its
-/// network's hosts yet.
+/// How long to keep a record set whose host is not known to be in the network. The managers may not have reported the host yet.
 const INACTIVE_SET_TTL: Duration = Duration::from_secs(60);
-/// The time between two full comparisons of versions with a host, in small networks and in the largest.
+/// The interval between full comparisons of record set versions with a peer: the minimum for small networks, and the maximum.
 const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(600);
 /// The TCP keepalive time of a sync connection, whose requests may wait for minutes.
@@ -44,8 +43,8 @@ pub(crate) const SYNC_KEEPALIVE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SyncRequest {
-    /// The version of the other host's store that the requester is up to date with. Without it, the
-    /// versions in `networks` are compared.
+    /// The version of the responder's store that the requester has fully received. If `None`, the set versions in
+    /// `networks` are compared.
     pub(crate) known: Option<SetVersion>,
     pub(crate) networks: BTreeMap<u32, NetworkQuery>,
     /// How long to wait for a change. Earlier releases ignore it, and wait for [`ANTI_ENTROPY_INTERVAL`].
@@ -67,7 +66,7 @@ pub(crate) struct SyncResponse {
     /// The store version that the response covers; `None` if it is incomplete.
     #[serde(rename = "edition")]
     pub(crate) version: Option<SetVersion>,
-    /// Sorted by source.
+    /// The updates of record sets, sorted by originating host and VNI.
     #[serde(rename = "sheets")]
     pub(crate) sets: Vec<SetDelta>,
 }
@@ -97,7 +96,7 @@ struct StoreState {
 struct DecodedRecords {
     sets: BTreeMap<u32, RecordSet>,
     records: Records,
-    /// Whether the sets of some networks have not arrived yet.
+    /// Whether the host's record sets of some networks have not arrived yet.
     is_partial: bool,
 }
 
@@ -116,15 +115,15 @@ struct SyncScope {
 #[derive(Debug)]
 struct StoredSet {
     set: RecordSet,
-    /// An upper bound of its memory, in bytes.
+    /// An upper bound of the record set's memory use, in bytes.
     size: usize,
-    /// The membership epoch in which its host wrote it.
+    /// The [membership epoch](MembershipEpochs) in which the originating host signed the set.
     epoch: u64,
-    /// Its recent versions, newest first, each with the store version at which it arrived.
+    /// The set's recent versions, newest first, each with the store version at which it arrived.
     history: VecDeque<(u64, SetVersion)>,
-    /// Whether its host is in the network, and has been since it wrote the set.
+    /// Whether the originating host is in the network, and has not left it since signing the set.
     is_active: bool,
-    /// When it arrived, or last became active or inactive.
+    /// When the set arrived, or last became active or inactive.
     updated_at: Instant,
 }
 
@@ -142,7 +141,7 @@ impl ReplicaStore {
         Self { trust, state: RefCell::new(state), decoded, own_changed, any_changed }
     }
 
-    /// Publishes the local records. Returns the hosts whose active sets have changed with this host's networks.
+    /// Publishes the local records. Returns the hosts whose record sets became valid or invalid because this host's networks changed.
     pub(crate) fn publish(&self, records: impl Into<Rc<LocalRecords>>) -> BTreeSet<HostId> {
         let mut state = self.state.borrow_mut();
         let previous = std::mem::replace(&mut state.scope.local, records.into());
@@ -161,7 +160,7 @@ impl ReplicaStore {
         self.sign_local_sets();
     }
 
-    /// Sets the other hosts in this host's networks. Returns the hosts whose active sets have changed.
+    /// Sets the other hosts in this host's networks. Returns the hosts whose record sets became valid or invalid.
     pub(crate) fn set_peers(
         &self,
         peers: Option<NetworkPeers>,
@@ -174,7 +173,7 @@ impl ReplicaStore {
         (state.scope.peers, state.scope.epochs) = (peers, epochs);
         let mut changed_hosts = state.update_active_sets();
         drop(state);
-        // A host may have left a network whose records are still awaited.
+        // Also reports hosts whose records are incomplete, since they may have left the network whose records are missing.
         for (host, _) in self.decoded.borrow().iter().filter(|(_, set)| set.is_partial) {
             changed_hosts.insert(*host);
         }
@@ -189,7 +188,7 @@ impl ReplicaStore {
             scope.dead.insert(host);
         } else if scope.dead.remove(&host) {
             version.number += 1;
-            // Requesters were not sent these sets while their host was dead.
+            // These sets were not relayed while their host was dead, so their history is reset to have them sent in full.
             for (_, stored) in sets.range_mut(sources_of(host)) {
                 stored.history = [(version.number, stored.set.version)].into();
             }
@@ -197,7 +196,7 @@ impl ReplicaStore {
         }
     }
 
-    /// The records in a host's active sets. Only those that changed since the last call are decoded.
+    /// The records in a host's currently valid record sets. Only records that changed since the last call are decoded.
     pub(crate) fn records_of(&self, host: HostId) -> RemoteRecords {
         let (state, mut decoded) = (self.state.borrow(), self.decoded.borrow_mut());
         let DecodedRecords { sets: old_sets, mut records, .. } =
@@ -223,7 +222,7 @@ impl ReplicaStore {
         RemoteRecords { records, awaited, is_cut, hold: None }
     }
 
-    /// Responds as soon as the requester lacks something; `None` on timeout.
+    /// Answers a sync request as soon as this store has records that the requester lacks; `None` on timeout.
     pub(crate) async fn long_poll(
         &self,
         requester: HostId,
@@ -291,16 +290,16 @@ impl SyncRequest {
 }
 
 impl SyncScope {
-    /// Whether a set's host shares the network with this one, and wrote it in its current membership epoch.
+    /// Whether a record set is valid: its host shares the network with this host, and has not left it since signing the set.
     fn is_current(&self, source: Source, epoch: u64) -> bool {
         self.shares_network(source) && epoch >= self.epochs.of(source.host, source.vni)
     }
 
-    /// Whether a host shares a network with this one, or may do so.
+    /// Whether a host shares a network with this one. True if the managers have not reported that yet.
     fn shares_network(&self, Source { host, vni }: Source) -> bool {
         let has_host = |peers: &NetworkPeers| match peers.get(&vni) {
             Some(hosts) => hosts.contains(&host),
-            // The managers have not listed this network yet, so any network peer may be in it.
+            // The managers have not listed this network yet, so it may contain any host that shares another network with this one.
             None => peers.values().any(|hosts| hosts.contains(&host)),
         };
         let has_host = host == self.host || self.peers.as_ref().is_none_or(has_host);
@@ -332,7 +331,7 @@ impl StoreState {
             if is_active != std::mem::replace(&mut stored.is_active, is_active) {
                 hosts.insert(source.host);
                 stored.updated_at = Instant::now();
-                // The set was not relayed while it was inactive.
+                // The set was not relayed while it was inactive, so its version history starts again.
                 stored.history = [(next_number, stored.set.version)].into();
             }
             stored.is_retained()
@@ -366,7 +365,7 @@ impl StoreState {
         Ok(self.version == next_version)
     }
 
-    /// The changes that each local set lacks. Every set has an entry, which may be empty.
+    /// For each local record set, the changes that are not signed yet. Every set has an entry, which may be empty.
     fn pending_changes(&self) -> Result<BTreeMap<u32, Items>, SetError> {
         let LocalRecords { records, networks } = &*self.scope.local;
         let existing: BTreeSet<_> =
@@ -390,7 +389,7 @@ impl StoreState {
     fn insert_set(&mut self, source: Source, set: RecordSet) {
         let (size, epoch, updated_at) = (set.size(), set.epoch(), Instant::now());
         let is_active = self.scope.is_current(source, epoch);
-        // The set was not relayed while it was inactive.
+        // An inactive set was not relayed, so its version history is dropped.
         let active = self.sets.remove(&source).filter(|stored| stored.is_active);
         let mut history = active.map(|stored| stored.history).unwrap_or_default();
         history.truncate(VERSION_HISTORY - 1);
@@ -398,7 +397,7 @@ impl StoreState {
         self.sets.insert(source, StoredSet { set, size, epoch, history, is_active, updated_at });
     }
 
-    /// The updates that a requester lacks, up to one page.
+    /// The record set updates that a requester lacks, up to the size limit of one response.
     fn build_response(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
         let local_host = self.scope.host;
         let known = request.known.filter(|known| known.boot_epoch == self.version.boot_epoch);
@@ -451,7 +450,7 @@ impl StoreState {
         let other_bytes: usize = if is_active {
             self.sets_of(source.host).map(size).sum()
         } else {
-            // All inactive sets together get the limit of one host.
+            // Sets whose hosts are not known to be in the network share one size limit, equal to that of a single host.
             self.sets.iter().filter(|(_, stored)| !stored.is_active).map(size).sum()
         };
         if other_bytes + set.size() > MAX_BYTES_PER_HOST {

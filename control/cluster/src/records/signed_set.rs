@@ -24,8 +24,8 @@ use crate::HostId;
 use crate::pki::certificate::{self, der};
 use crate::pki::trust::ClusterTrust;
 
-/// The limit on tombstones, unless there are more live records than that. Beyond it half are
-/// dropped, and a host that missed one of those receives the whole set.
+/// The limit on tombstones, unless the set has more live records than this. Beyond the limit half of the tombstones are
+/// dropped, and a host that has missed one of those deletions receives the whole set.
 const MAX_TOMBSTONES: usize = 64;
 /// The least memory that each JSON value of a record takes, however short its text.
 const JSON_VALUE_OVERHEAD: usize = 32;
@@ -39,7 +39,7 @@ const CERTIFICATE_KEY: &str = "certificate";
 /// zero.
 const MEMBERSHIP_EPOCH_KEY: &str = "stay";
 
-/// A version: a boot epoch, and a sequence number that starts at zero in each epoch.
+/// The version of a record set: its host's boot epoch (restart counter), and a sequence number that starts at zero at each boot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SetVersion {
     #[serde(rename = "start")]
@@ -59,7 +59,7 @@ pub(crate) struct RecordSet {
     pub(crate) version: SetVersion,
     /// Tombstones up to this version have been dropped.
     oldest: u64,
-    /// By the first byte of the SHA-256 of their keys. No leaf is empty.
+    /// The Merkle leaves, keyed by the first byte of the SHA-256 of their records' keys. No leaf is empty.
     leaves: Map<u8, Arc<Leaf>>,
     signature: Vec<u8>,
 }
@@ -67,19 +67,19 @@ pub(crate) struct RecordSet {
 #[derive(Debug)]
 struct Leaf {
     entries: Map<String, Entry>,
-    /// The SHA-256 of their JSON.
+    /// The SHA-256 digest of the entries' JSON encoding.
     digest: Vec<u8>,
-    /// The version in which an entry last changed.
+    /// The set version in which any entry of this leaf last changed.
     changed_in: u64,
     tombstones: usize,
-    /// An upper bound of its memory, in bytes.
+    /// An upper bound of the leaf's memory use, in bytes.
     size: usize,
 }
 
 /// A record, or its tombstone.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Entry {
-    /// The version in which it was last added, changed or removed.
+    /// The set version in which the record was last added, changed or removed.
     changed_in: u64,
     item: Option<Box<RawValue>>,
 }
@@ -120,7 +120,7 @@ pub(crate) enum SetError {
 }
 
 pub(crate) struct RecordSigner {
-    /// In PEM.
+    /// The signer's certificate chain, in PEM.
     certificate: String,
     key: Box<dyn Signer>,
 }
@@ -300,7 +300,7 @@ impl Entry {
 impl SetDelta {
     /// An upper bound of the records' size on the wire, in bytes.
     pub(crate) fn size(&self) -> usize {
-        // Each byte of a key may take six as an escape.
+        // JSON escaping can expand each byte of a key to six.
         let size = |(key, entry): (&String, &Entry)| {
             6 * key.len() + JSON_VALUE_OVERHEAD + entry.text().map_or(0, str::len)
         };

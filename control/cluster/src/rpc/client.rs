@@ -29,7 +29,7 @@ pub(crate) struct RpcClient {
     to: SocketAddr,
     tls: Arc<ClientConfig>,
     connection: Option<SendRequest<Full<Bytes>>>,
-    /// Whether that connection has not been used yet.
+    /// Whether `connection` was just opened and has not carried a request yet.
     is_fresh: bool,
     keepalive: Option<Duration>,
     /// The timeout of the TCP handshake.

@@ -19,8 +19,8 @@ pub(crate) const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) const FAILOVER_DELAY: Duration = Duration::from_millis(300);
 
-/// The TCP handshake timeout of a request's first attempts, so that a leader that is cut off delays it
-/// little beyond the election.
+/// The TCP handshake timeout of a request's first attempts. It is short, so that an unreachable leader delays the request
+/// little longer than the election of a new leader takes.
 const FIRST_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The client for requests to any manager. Clones share the addresses.
@@ -58,7 +58,7 @@ impl ManagerClient {
         let attempt = async |to| {
             let mut client = self.connect(to, started);
             client.open().await?;
-            // The request may time out here.
+            // The flag is set before sending, because the overall timeout may cancel the call after the request has arrived.
             let had_arrived = may_have_arrived.replace(true);
             let response = client.call(path, body).await;
             let is_uncertain = response.as_ref().is_err_and(RpcError::may_have_arrived);
@@ -98,7 +98,8 @@ pub(crate) async fn try_each<T>(
             match attempt(to).await {
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
                 Err(failure) if failure.is_transient() => {
-                    // A seed without a port stands for two addresses, of which one is closed.
+                    // A seed without a port is tried at two ports, of which one is closed. That error must not hide a more
+                    // informative one.
                     let is_closed = matches!(failure, RpcError::Unreachable(..));
                     if is_closed || failure.is_rejection() {
                         unusable.insert(to);

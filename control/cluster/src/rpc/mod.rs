@@ -43,7 +43,7 @@ pub enum RpcError {
     /// The host is a worker, and cannot admit others.
     #[error("{0} is a worker of its cluster: specify a manager")]
     Worker(SocketAddr),
-    /// Its certificate is not valid here.
+    /// This host has rejected the other host's certificate.
     #[error("cannot authenticate {0}: {1}")]
     Untrusted(SocketAddr, String),
     /// A change was sent, and its outcome is unknown.
@@ -79,7 +79,7 @@ impl RpcError {
         matches!(self, Self::Worker(_) | Self::Untrusted(..))
     }
 
-    /// Whether a manager may have logged the request before this happened.
+    /// Whether a manager may have appended the request to its Raft log before this error occurred.
     pub(crate) fn may_have_arrived(&self) -> bool {
         matches!(self, Self::Broken(..) | Self::Elsewhere(_))
     }

@@ -36,10 +36,10 @@ pub(crate) const BACKUP_PATH: &str = "/v1/backup";
 /// A member's own status: takes a `StatusRequest` and returns a `Status`.
 pub(crate) const STATUS_PATH: &str = "/v1/status";
 
-/// Returns the `View` that a member has, for a recovery.
+/// Returns a member's cached cluster `View`, for recovery from a lost quorum.
 pub(crate) const KNOWN_VIEW_PATH: &str = "/v1/recovery/view";
 
-/// Returns a member's `Holdings`, for a recovery.
+/// Returns a member's networks, address blocks and ports as `Holdings`, for recovery from a lost quorum.
 pub(crate) const HOLDINGS_PATH: &str = "/v1/recovery/holdings";
 
 /// Long poll for records: takes a `SyncRequest` and returns a `SyncResponse`, or nothing on

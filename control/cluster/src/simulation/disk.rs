@@ -13,7 +13,7 @@ use crate::raft::types::Random;
 
 /// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
-/// A disk that is filling up accepts fewer than this many more writes.
+/// The upper bound on the number of writes that still succeed once the disk starts to fill up.
 const MAX_WRITES_UNTIL_FULL: u32 = 12;
 
 /// A disk with one large file, which a database writes in place, and a directory with small ones.

@@ -44,7 +44,7 @@ const MAX_REQUESTS_PER_CONTAINER: usize = 8;
 pub(super) struct Host {
     pub(super) id: HostId,
     pub(super) world: Rc<World>,
-    /// Its view of the networks, which is also on its disk.
+    /// The host's cached network definitions, which survive a restart as if stored on disk.
     pub(super) view_cache: Rc<RefCell<KnownNetworks>>,
 }
 
@@ -131,7 +131,7 @@ impl Daemon {
         let Host { id, world, .. } = &self.host;
         let mut is_settled = false;
         while !self.has_failed.get() {
-            // Operations are applied in order, so a reply to this one settles all earlier ones.
+            // Operations are applied in order, so the reply to this request proves that all earlier ones are complete.
             is_settled = is_settled
                 || self.request_grant(AllocRequest::Attend { networks: [].into() }).await.is_ok();
             if is_settled && world.grants_of(*id) == Some(sorted(self.held.borrow().clone())) {

@@ -24,7 +24,7 @@ pub(super) struct InvariantChecker {
     grants: BTreeMap<HostId, watch::Receiver<HeldGrants>>,
     /// The host and name of the container at each address.
     containers: BTreeMap<(String, IpAddr), (HostId, String)>,
-    /// The record that each host is writing. It may or may not survive a restart.
+    /// The lease record that each host is currently writing to disk. It may or may not survive a crash.
     in_flight: BTreeMap<HostId, Record>,
     /// When a host released an address, by host, VNI and address.
     released_at: BTreeMap<(HostId, u32, IpAddr), Duration>,
@@ -57,7 +57,7 @@ impl InvariantChecker {
         self.in_flight.insert(id, record.clone());
     }
 
-    /// Notes that the write is complete. `vni` is that of the record's network.
+    /// Notes that a host has finished writing its pending lease record. `vni` is that of the record's network.
     pub(super) fn end(&mut self, id: HostId, vni: u32, now: Duration) {
         let Record { network, address, lease } = self.in_flight.remove(&id).unwrap();
         let lease = lease.unwrap();

@@ -22,9 +22,9 @@ pub(super) struct Call {
     key: (u64, u64),
     pub(super) ops: Vec<AllocRequest>,
     pub(super) begin: Duration,
-    /// When the host got the reply, or the list of its grants after a restart.
+    /// When the host got the reply or, if it restarted first, the list of its grants.
     pub(super) end: Duration,
-    /// Whether no clock had been stepped by then.
+    /// Whether no manager's clock had been stepped by the end of the call.
     pub(super) are_clocks_synced: bool,
     outcome: Outcome,
 }
@@ -95,7 +95,7 @@ struct Search<'a> {
     search_order: Vec<usize>,
     /// The memoized dead ends: the applied calls, and the resulting model.
     dead_ends: HashSet<(Vec<bool>, Model)>,
-    /// The length of the longest order so far, and its candidates for the next call.
+    /// For failure reports: the length of the longest partial linearization so far, and the calls that could have come next.
     longest: (usize, Vec<usize>),
 }
 
@@ -116,7 +116,7 @@ fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
 }
 
 impl Search<'_> {
-    /// Whether the remaining calls can be linearized. No applied call began after `latest`.
+    /// Whether the remaining calls can be linearized. `latest` is the latest start time of the calls that are already applied.
     fn extend(&mut self, applied: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
         let calls = self.calls;
         let remaining = || (0..calls.len()).filter(|&call| !applied[call]);
@@ -140,7 +140,7 @@ impl Search<'_> {
         }
         for call in candidates {
             let mut new_model = model.clone();
-            // An unanswered call without an effect need not be placed.
+            // A call without a reply that changes nothing can be left out of the linearization.
             let is_candidate = calls[call].matches_model(&mut new_model)
                 && (is_answered(&call) || new_model != *model);
             if is_candidate {

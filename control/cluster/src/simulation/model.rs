@@ -27,9 +27,9 @@ pub(super) struct Model {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Network {
-    /// Its VNI and subnets; `None` if the reply to its creation was lost.
+    /// The network's VNI and subnets; `None` if the reply to its creation was lost.
     definition: Option<(u32, Vec<IpNet>)>,
-    /// Keyed by their first address.
+    /// The address blocks, keyed by their first address.
     blocks: BTreeMap<IpAddr, Block>,
 }
 
@@ -37,7 +37,7 @@ struct Network {
 struct Block {
     last: IpAddr,
     host: HostId,
-    /// The earliest start of its quarantine, if it was released.
+    /// The earliest time at which the block's quarantine may have started, if the block was released.
     released_at: Option<Duration>,
 }
 
@@ -140,7 +140,7 @@ impl Model {
                     Grant::Addresses { network: name, first, .. } if name == network => Some((grant, *first)),
                     _ => None,
                 });
-                // A block that the same request has claimed more likely results from that claim.
+                // If the same request also claimed an address, its block is attributed to that claim instead of the lease.
                 let claim = |address| Claim { network: network.clone(), address };
                 leased.min_by_key(|(_, first)| call.ops.contains(&claim(*first))).map(|(grant, _)| grant)
             }

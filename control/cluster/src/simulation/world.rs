@@ -64,7 +64,7 @@ pub(super) struct MessageLost;
 type SubmitResult = Result<(u64, Reply), Option<HostId>>;
 
 impl World {
-    /// The time since the first call.
+    /// The simulated time since this method was first called.
     pub(super) fn elapsed(&self) -> Duration {
         self.started.get_or_init(Instant::now).elapsed()
     }
@@ -111,8 +111,7 @@ impl World {
         self.running.borrow_mut().remove(&id).map(|running| running.task.abort()).is_some()
     }
 
-    /// Kills a worker's processes or cuts its power, as far as its disk is concerned. The caller aborts
-    /// its tasks.
+    /// Applies the effect of a process crash or a power loss to a worker's disk. The caller aborts the worker's tasks.
     pub(super) fn kill(&self, id: HostId) {
         let loses_power = Random.r#gen();
         let apply_fault = |disk: &mut Disk| {
@@ -189,7 +188,7 @@ impl World {
         self.running.borrow().get(&id).map(|running| running.manager.clone())
     }
 
-    /// A manager, if the voters equal the managers and all have the same state.
+    /// Returns a manager once the cluster has converged: all managers are Raft voters and have the same state.
     pub(super) fn converged_manager(&self) -> Option<Manager> {
         let running = self.running.borrow();
         let running_managers = running.values().map(|running| &running.manager);

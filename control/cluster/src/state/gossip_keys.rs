@@ -23,8 +23,7 @@ use zerocopy::network_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
-/// How long a view may take to reach every host: a manager may be gone and the connection to it may
-/// hang.
+/// The time allowed for new keys to reach every host. It is long, because a host's connection to a failed manager may hang.
 const PROPAGATION_TIME: Duration = Duration::from_secs(120);
 /// How long the previous key still decrypts, for hosts that cannot reach a manager.
 const OLD_KEY_RETENTION: Duration = Duration::from_secs(3_600);
@@ -33,7 +32,7 @@ const VERSION: u8 = 1;
 /// The gossip keys, as committed by the managers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKeyring {
-    /// Oldest first.
+    /// The gossip keys, oldest first.
     keys: Vec<Key>,
     /// The number of the key that encrypts.
     primary: u32,

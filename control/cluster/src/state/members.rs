@@ -24,13 +24,13 @@ pub struct Member {
     pub name: String,
     /// The host's role.
     pub role: Role,
-    /// Its advertised address for cluster traffic.
+    /// The host's advertised address for cluster traffic.
     pub address: SocketAddr,
-    /// Its underlay addresses, at most one per IP version. The first is the tunnel endpoint.
+    /// The host's underlay addresses, at most one per IP version. The first is the tunnel endpoint.
     pub underlay: Vec<IpAddr>,
     /// The fingerprint of its identity certificate, which the key exchange pins.
     pub fingerprint: Fingerprint,
-    /// Its cluster [protocol version](super::version).
+    /// The host's cluster [protocol version](super::version).
     #[serde(default = "default_version")]
     pub version: u32,
 }
@@ -64,11 +64,11 @@ pub struct MemberTable {
     /// The protocol version that all hosts support. It never decreases.
     #[serde(default = "default_version")]
     version: u32,
-    /// The epoch of the last recovery.
+    /// The epoch that began with the last recovery from a lost quorum.
     #[serde(default)]
     pub(crate) epoch: Epoch,
-    /// Whether workers of the version before may join: the cluster was founded with `version`, and
-    /// has logged no command of it. A manager of that version would compute another state.
+    /// Whether workers of the previous protocol version may join. That holds if the cluster was created at `version` and
+    /// has logged no command that needs it. Older managers never may, because they would compute a different state.
     #[serde(default)]
     admits_older_workers: bool,
 }
@@ -91,23 +91,23 @@ pub enum Change {
     Admit(Member),
     /// Updates a host's addresses and version, as it reports them. Its name, role and fingerprint stay.
     Update {
-        /// The host.
+        /// The ID of the host to update.
         host: HostId,
-        /// The reported entry.
+        /// The member entry that the host has reported.
         member: Member,
     },
     /// Replaces the join secret of a role.
     Rotate {
-        /// The role.
+        /// The role whose join secret is replaced.
         role: Role,
         /// The new secret.
         secret: SecretString,
     },
     /// Gives a host another role.
     Appoint {
-        /// The host.
+        /// The ID of the host to promote or demote.
         host: HostId,
-        /// Its new role.
+        /// The host's new role.
         role: Role,
     },
     /// Removes a host and releases its allocations.
@@ -185,7 +185,7 @@ impl MemberTable {
         self.secrets.get(&role)
     }
 
-    /// The role that a join secret grants, also if it is that of a swarm node.
+    /// The role that a join secret grants. The secret may also be one that was derived for a Docker swarm node.
     pub fn role_for(&self, secret: &SecretString) -> Option<Role> {
         let node = node_of(secret);
         let is_same = |known: &SecretString| {
@@ -217,8 +217,8 @@ impl MemberTable {
         self.members.values().flat_map(|member| member.underlay.iter().copied())
     }
 
-    /// Applies a change. Returns the host that it concerns, or else the first member.
-    /// After an error nothing has changed.
+    /// Applies a change. Returns the ID of the affected host, or the lowest member ID for a cluster-wide change. An error
+    /// changes nothing.
     pub fn apply(&mut self, change: Change) -> Result<HostId, MembershipError> {
         let first_member = self.members.keys().next().copied().unwrap_or_default();
         match change {

@@ -18,9 +18,9 @@ pub type NetworkPeers = BTreeMap<u32, BTreeSet<HostId>>;
 /// the host joined the network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipEpochs {
-    /// The receiving host's latest number; zero if it has never left a network.
+    /// The epoch that the receiving host writes into its record sets; zero if it has never left a network.
     pub own: u64,
-    /// The numbers with which other hosts joined its networks, by VNI. Zeros are omitted.
+    /// By VNI, the epoch that each other host had when it joined the network. Zeros are omitted.
     pub others: BTreeMap<u32, BTreeMap<HostId, u64>>,
 }
 
@@ -28,7 +28,7 @@ pub struct MembershipEpochs {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkMembers {
     hosts: BTreeMap<HostId, HostNetworks>,
-    /// The change count at which a host last joined or left each network.
+    /// For each VNI, the value of `count` when a host last joined or left the network.
     changed: BTreeMap<u32, u64>,
     count: u64,
 }
@@ -38,7 +38,7 @@ struct HostNetworks {
     networks: BTreeSet<u32>,
     #[serde(rename = "since")]
     changed_at: u64,
-    /// The change count at which the host last left a network.
+    /// The value of the global change counter when the host last left a network.
     #[serde(default, rename = "left")]
     left_at: u64,
     /// The value of `left_at` when the host joined each network. Zeros are omitted.
@@ -83,18 +83,18 @@ impl NetworkMembers {
         self.hosts.remove(&host);
     }
 
-    /// Continues the count at a higher number, which becomes the revision of these hosts.
+    /// Raises the change counter to `count` after a recovery, and makes that the revision of these hosts, so that they get an update.
     pub(super) fn restart_at(&mut self, count: u64, hosts: impl Iterator<Item = HostId>) {
         self.count = count;
         hosts.for_each(|host| self.hosts.entry(host).or_default().changed_at = count);
     }
 
-    /// The total number of changes.
+    /// The total number of network membership changes so far.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The count at the last change in any of a host's networks.
+    /// The value of the change counter at the last membership change in any of a host's networks.
     pub fn revision(&self, host: HostId) -> u64 {
         let Some(entry) = self.hosts.get(&host) else { return 0 };
         let changes = entry.networks.iter().filter_map(|network| self.changed.get(network));
@@ -114,7 +114,7 @@ impl NetworkMembers {
         peers
     }
 
-    /// The membership epochs of a host and of its network peers.
+    /// The [`MembershipEpochs`] of a host and of the hosts that share a network with it.
     pub fn stays(&self, host: HostId) -> MembershipEpochs {
         let Some(local) = self.hosts.get(&host) else { return MembershipEpochs::default() };
         let mut epochs = MembershipEpochs { own: local.left_at, ..MembershipEpochs::default() };

@@ -40,15 +40,15 @@ impl State {
         let entries = envelopes.iter().filter_map(CatalogEntry::of);
         let catalog_revision = self.catalog.restore(entries, &mut self.allocations, self.clock.now);
         self.revision = self.revision.max(catalog_revision);
-        // The tokens may have been revoked meanwhile.
+        // The join secrets are replaced, because those in the old state may have been revoked since.
         for role in [Role::Worker, Role::Manager] {
             let secret = SecretString::random::<16>();
             let _ = self.roster.apply(Change::Rotate { role, secret });
         }
     }
 
-    /// Begins an epoch with only this manager, and returns its number. It replaces members
-    /// that have its name or address, unless they have reported their `holdings`.
+    /// Starts a new recovery epoch with `manager` as the only manager, and returns its host ID. Members with the same name
+    /// or address are removed, unless they have reported their allocations in `holdings`.
     pub(crate) fn begin_epoch(
         &mut self,
         epoch: Epoch,
@@ -74,7 +74,7 @@ impl State {
             if self.roster.members().contains_key(&host) {
                 self.allocations.restore_grants(host, grants, self.clock.now);
                 self.presence.attend(host, networks.clone());
-                // A repeated request must not get a grant that the host did not report.
+                // Cached replies are dropped, so that a retried request does not return a grant that the host did not report.
                 self.last_replies.remove(&host);
             }
         }

@@ -55,7 +55,7 @@ fn operation_version(op: &AllocRequest) -> u32 {
 
 fn change_version(change: &Change) -> u32 {
     match change {
-        // An empty cluster lacks no version, so this holds back only a CA rotation.
+        // A new cluster has no older members, so this version requirement only delays a CA rotation.
         Change::Found { .. } => CA_ROTATION,
         Change::Admit(_)
         | Change::Update { .. }

@@ -21,7 +21,7 @@ const POLL_DELAY_PER_PEER: Duration = Duration::from_millis(1);
 pub struct Revision {
     /// The view's revision, which rises with each change and is the same on all managers.
     pub general: u64,
-    /// The revision of the host's network peers.
+    /// The revision of the list of hosts that share a network with the requester.
     pub neighbours: u64,
     /// Whether the requester has the complete view of this revision, and can take an incremental update.
     #[serde(default)]
@@ -39,7 +39,7 @@ impl Revision {
 /// A host's view of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Rises with each change, and is the same on all managers.
+    /// The view's revision, a Raft log index. It rises with each change, and is the same on all managers.
     pub revision: u64,
     /// The leader as of this revision.
     pub leader: Option<HostId>,
@@ -60,10 +60,10 @@ pub struct View {
     /// The other hosts in each of the receiving host's networks, if known.
     #[serde(default)]
     pub present: Option<NetworkPeers>,
-    /// The revision of `present`.
+    /// The revision of `present`, the list of hosts in each network.
     #[serde(default)]
     pub presence: u64,
-    /// The membership epochs of the hosts in `present`.
+    /// The epochs that determine which record sets of the hosts in `present` are still valid.
     #[serde(default)]
     pub stays: MembershipEpochs,
     /// Whether this process received the view from a manager, instead of loading it from disk.
@@ -76,7 +76,7 @@ pub struct View {
 }
 
 impl View {
-    /// The fingerprint and the claims of each member, for the trust anchors.
+    /// Each member's identity fingerprint with its host ID and role, by which TLS peers are authenticated.
     pub(crate) fn identities(&self) -> impl Iterator<Item = ([u8; 32], HostClaims)> {
         self.members.iter().map(|(&host, member)| {
             // A demoted manager takes part in Raft until the others have removed it.
@@ -147,13 +147,13 @@ pub enum Update {
         /// The removed or changed networks.
         networks: BTreeSet<String>,
     },
-    /// Only the host's network peers have changed.
+    /// An update in which only the other hosts in the receiver's networks have changed.
     Neighbours {
-        /// The other hosts in each of its networks.
+        /// The other hosts in each of the receiving host's networks.
         present: NetworkPeers,
-        /// The revision of `present`.
+        /// The revision of `present`, the list of hosts in each network.
         presence: u64,
-        /// The membership epochs of the hosts in `present`.
+        /// The epochs that determine which record sets of the hosts in `present` are still valid.
         #[serde(default)]
         stays: MembershipEpochs,
     },

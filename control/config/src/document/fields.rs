@@ -177,7 +177,7 @@ impl<'a> Fields<'a> {
         self.report(Problem::new(Kind::MissingKey, self.path(key), "nothing", expected, advice));
     }
 
-    /// Reports a list of `count` elements if that exceeds `max`. `unit` follows that number.
+    /// Reports an error if the list under `key` has more than `max` elements. `unit` names the elements in the message.
     pub(crate) fn limit_length(&mut self, key: &str, count: usize, max: usize, unit: &str) {
         if count > max {
             let (path, expected) = (self.path(key), format!("at most {max}{unit}"));
@@ -194,7 +194,7 @@ impl<'a> Fields<'a> {
         self.report(Problem::new(Kind::Conflict, path, found.to_string(), expected, ""));
     }
 
-    /// Reports each of `keys` that is present: it is not allowed in `context`, only in `valid_context`.
+    /// Reports an error for each of `keys` that is present. The message says that it is valid in `valid_context`, not in `context`.
     pub(crate) fn forbid(&mut self, keys: &[&str], context: &str, valid_context: &str) {
         for key in keys {
             self.reject_key(key, context, valid_context, &format!("remove `{key}`"));

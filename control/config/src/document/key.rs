@@ -167,7 +167,7 @@ pub(crate) struct Format<T> {
     pub(crate) parse: Parser<T>,
 }
 
-/// The Rust type in the declaration of a nested table, which has keys and a reader of its own.
+/// A marker type for keys whose value is a nested table, which is parsed by its own reader instead of a [`Format`].
 pub(crate) struct Table;
 
 impl<T> Key<T> {
@@ -192,12 +192,12 @@ impl<T> Format<T> {
     }
 }
 
-/// One value, or a list of values.
+/// The format of a key that accepts either one value or a list of values.
 pub(crate) const fn list<T>(item: &'static Format<T>) -> Format<T> {
     Format::new(Shape::OneOrList(&item.shape), item.parse)
 }
 
-/// A table with arbitrary keys.
+/// The format of a table with arbitrary keys, whose values have the format `item`.
 pub(crate) const fn map<T>(item: &'static Format<T>) -> Format<T> {
     Format::new(Shape::Map(&item.shape), item.parse)
 }

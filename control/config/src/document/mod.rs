@@ -127,7 +127,7 @@ impl Node {
         self.child(&Segment::Key(key.to_owned())).map(|(node, _)| node)
     }
 
-    /// The value's type for error messages, with its article.
+    /// The value's type for error messages, with an indefinite article, as in "an integer".
     pub(crate) fn type_name(&self) -> &'static str {
         match self.value {
             Value::Text(_) => "a string",

@@ -13,7 +13,7 @@ use crate::schema::shape::Shape;
 pub struct Cluster {
     /// The listen address; `None` is the underlay address at `port`.
     pub listen: Option<SocketAddr>,
-    /// The port on the underlay address, without `listen`; `None` is the default port.
+    /// The port to listen on at the underlay address if `listen` is unset; `None` is the default port.
     pub port: Option<u16>,
     /// The managers to contact when joining, and when the other members are unreachable.
     pub join: Vec<Seed>,
@@ -56,8 +56,7 @@ impl Cluster {
         self.listen.unwrap_or_else(|| SocketAddr::new(underlay, self.port.unwrap_or(CLUSTER_PORT)))
     }
 
-    /// The addresses at which to try a manager. One without an explicit port is tried at `port`
-    /// first.
+    /// The addresses at which to contact a manager. If it has no explicit port, the configured `port` is tried before the default.
     pub fn seeds_for(&self, manager: Seed) -> Vec<Seed> {
         let custom_seed = self.port.and_then(|port| match &manager {
             Seed::Address(address) if address.port() == CLUSTER_PORT => {

@@ -42,7 +42,7 @@ pub struct Host {
     pub docker: Option<PathBuf>,
     /// The socket of the Docker Engine whose swarm services heddle serves, if any.
     pub swarm: Option<PathBuf>,
-    /// Whether heddle installs its plug-in in that engine, and forms its cluster from the swarm.
+    /// Whether heddle installs its plug-in in the Docker Engine at `swarm`, and forms its cluster from the swarm's nodes.
     pub swarm_setup: bool,
     /// Whether the kernel forwards established flows.
     pub offload: Offload,
@@ -55,7 +55,7 @@ pub struct Host {
 /// Whether flows are offloaded to the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Offload {
-    /// Wherever the kernel and the ports allow it.
+    /// Flows are offloaded wherever the kernel and the ports allow it.
     #[default]
     Auto,
     /// Workers forward every packet.

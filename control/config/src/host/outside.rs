@@ -1,5 +1,6 @@
-//! The `[outside]` table: how the host's kernel is connected. Each network has a host port. The shared link, an
-//! internal network with one port, serves subnets that the host cannot have a route to.
+//! The `[outside]` table: how networks are connected to the host's kernel. Each network has a TAP device on the host, its
+//! host port. A shared egress link, modelled as an internal network with one port, serves subnets that the host cannot
+//! have a route to.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::network::subnet::{SUBNET, Subnet};
 use crate::units::Interval;
 use crate::{Device, Dns, Driver, Limits, Netns, Network, Port};
 
-/// The name of the shared link's network and of its only port. No user-defined object can have it.
+/// The reserved name of the internal network and port that form the shared egress link to the host's kernel.
 pub const OUTSIDE: &str = "_outside";
 
 const HOST_PORT_PREFIX: &str = "_host.";
@@ -28,7 +29,7 @@ const MAX_DEVICE_NAME: usize = 15;
 pub struct Outside {
     /// Whether the host is a member of its networks, and masquerades their egress traffic.
     pub masquerade: bool,
-    /// The name of the shared link's device, and of heddle's nftables table.
+    /// The name of the shared egress device on the host, and of heddle's nftables table.
     pub device: String,
     /// The transfer subnets between heddle and the kernel, one for each IP version with egress.
     pub subnets: Vec<IpNet>,
@@ -41,12 +42,12 @@ pub struct Outside {
 /// Which firewall rules heddle manages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Firewall {
-    /// Its own nftables tables, and rules that allow its device in iptables and firewalld.
+    /// heddle manages its own nftables tables, and the rules that allow its device in iptables and firewalld.
     #[default]
     Auto,
-    /// Only its own nftables tables.
+    /// heddle manages only its own nftables tables.
     Own,
-    /// None. heddle does not enable IP forwarding either.
+    /// heddle manages no firewall rules, and does not enable IP forwarding.
     Off,
 }
 
@@ -96,13 +97,13 @@ impl Outside {
         Self::includes_host(network) && !network.internal
     }
 
-    /// Whether the host is a member of a network, at the gateway's addresses.
+    /// Whether the host's kernel is attached to a network, where it has the gateway's addresses.
     pub fn includes_host(network: &Network) -> bool {
         let has_gateway = network.subnets.iter().any(|subnet| subnet.gateway.is_some());
         has_gateway && !network.is_on_lan() && network.name != OUTSIDE
     }
 
-    /// The actual name of the shared link's device. nft cannot quote a `"` in a name.
+    /// The egress device's name, without the characters that nft cannot quote, such as `"`.
     pub fn device_name(&self) -> String {
         self.device.replace('"', "_")
     }
@@ -115,8 +116,7 @@ impl Outside {
         }
     }
 
-    /// The name of a network's TAP on the host: the prefix, and the network's name, the start of its Docker ID, or a
-    /// hash.
+    /// The name of a network's TAP device on the host: the prefix followed by the network's name, a shortened Docker ID, or a hash.
     pub fn network_device(&self, network: &str) -> String {
         let prefix = self.device_prefix();
         let max_length = MAX_DEVICE_NAME - prefix.len();
@@ -133,12 +133,12 @@ impl Outside {
         format!("{HOST_PORT_PREFIX}{network}")
     }
 
-    /// Whether `name` is that of a host port. No user-defined object can have such a name.
+    /// Whether `name` is that of a port that connects the host's kernel to a network. No user-defined object can have such a name.
     pub fn is_host_port(name: &str) -> bool {
         name.starts_with(HOST_PORT_PREFIX)
     }
 
-    /// A network's host port. It has one if the host is a member, or if it has a Linux bridge.
+    /// The TAP port that connects the host's kernel to a network, if the host is attached to it or it has a Linux bridge.
     pub fn host_port(&self, network: &Network) -> Option<Port> {
         let netns = Netns::Path(PathBuf::from(OWN_NETNS));
         let is_member = self.masquerade && Self::includes_host(network);
@@ -151,7 +151,7 @@ impl Outside {
         })
     }
 
-    /// The network of the shared link.
+    /// The internal network that models the shared egress link to the host's kernel.
     pub fn network(&self) -> Network {
         Network {
             name: OUTSIDE.to_owned(),
@@ -160,9 +160,9 @@ impl Outside {
             overlay: None,
             subnets: self.subnets.iter().copied().map(Subnet::new).collect(),
             reserved: Vec::new(),
-            // The host has a default route already.
+            // The network is marked internal, because the host already has a default route.
             internal: true,
-            // The link then serves published ports only.
+            // Without masquerading, the link carries only traffic of published ports.
             isolated: !self.masquerade,
             // The host forwards packets from arbitrary sources.
             anti_spoof: false,
@@ -170,13 +170,13 @@ impl Outside {
             ageing: Interval::from_secs(300),
             mac_limit: 16,
             multicast_snooping: false,
-            // The only client would be the host, which has its own resolver.
+            // DNS is disabled, because the only client would be the host, which has its own resolver.
             dns: Dns { upstreams: Some(Arc::new([])), loopback: false },
             acl: None,
         }
     }
 
-    /// The port of the shared link.
+    /// The TAP port of the shared egress link to the host's kernel.
     pub fn port(&self) -> Port {
         let netns = Netns::Path(PathBuf::from(OWN_NETNS));
         Port {

@@ -36,7 +36,7 @@ pub struct Rule {
 /// The source or destination that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum RuleTarget {
-    /// Any address. Unlike an omitted target, it gives the direction of an endpoint's rule.
+    /// Any address. Unlike an omitted `from` or `to`, it sets the direction of an endpoint's rule.
     Any,
     /// The addresses of a prefix.
     Prefix(IpNet),
@@ -91,7 +91,7 @@ pub(crate) const RULE: Format<Rule> = Format::new(
     |node| values::parse(node, "a rule such as \"deny tcp to any port 25\""),
 );
 
-/// Reads the key `acl`; `None` if it is absent. An endpoint's rules name only the other end.
+/// Reads the key `acl`; `None` if it is absent. An endpoint's rule may have `from` or `to` but not both, since the endpoint is one end.
 pub(crate) fn read(
     fields: &mut Fields<'_>,
     key: Key<Rule>,

@@ -57,7 +57,7 @@ impl Dns {
         Self { upstreams: upstreams.map(Arc::from), loopback: fields.get(DnsKeys::loopback) }
     }
 
-    /// The table in an API body.
+    /// Serializes the DNS settings for an API body.
     pub fn to_json(&self) -> Value {
         DnsKeys::to_json(self)
     }

@@ -23,7 +23,7 @@ use crate::document::values::{
 use crate::text;
 use crate::units::Interval;
 
-// `Routing::put_into` writes the four keys of `Routing`, for which `Network` has no fields.
+// `Routing::put_into` serializes the NAT and gateway mode keys, because `Network` has no fields for them.
 keys! {
     /// The keys of `[[network]]`.
     pub const NETWORK: "[[network]]";
@@ -127,7 +127,7 @@ const AGEING: Format<Interval> = Format::new(DURATION, |node| {
     values::parse_duration(node, "a duration such as \"300s\"", range)
 });
 
-/// The parent, unless it is a Linux bridge that heddle creates.
+/// The network's parent device, unless that is a Linux bridge that heddle creates.
 fn lan_parent(network: &Network) -> Option<&Parent> {
     network.parent.as_ref().filter(|_| network.is_on_lan())
 }

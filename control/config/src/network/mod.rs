@@ -34,7 +34,7 @@ const MAX_SUBNETS: usize = 16;
 /// A network with all its defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
-    /// Unique among networks.
+    /// The network's name, which is unique among networks.
     pub name: String,
     /// The network type.
     pub driver: Driver,
@@ -125,7 +125,7 @@ impl Network {
         self.parent.is_some() || self.overlay.is_some()
     }
 
-    /// The name of the Linux bridge that heddle creates for it.
+    /// The name of the Linux bridge that heddle creates for this network, if any.
     pub fn bridge(&self) -> Option<&str> {
         let parent = self.parent.as_ref().filter(|parent| parent.kind == ParentKind::Bridge)?;
         Some(&parent.device)
@@ -136,7 +136,7 @@ impl Network {
         self.parent.is_some() && self.bridge().is_none()
     }
 
-    /// Whether its traffic between hosts is encrypted.
+    /// Whether the network's traffic between hosts is encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.overlay.is_some_and(|overlay| overlay.encrypted)
     }
@@ -151,7 +151,7 @@ impl Network {
         self.reserved.iter().find(|reserved| reserved.address == address)
     }
 
-    /// Whether its endpoints receive several tagged VLANs.
+    /// Whether the network's endpoints receive several tagged VLANs.
     pub fn is_trunk(&self) -> bool {
         self.parent.as_ref().is_some_and(Parent::is_trunk)
     }
@@ -182,7 +182,7 @@ fn check_ipv6_mtu(fields: &mut Fields<'_>, network: &Network) {
     }
 }
 
-/// Rejects rules and subnets on a trunk: it carries several networks, each with its own.
+/// Rejects access rules and subnets on a VLAN trunk, because it carries several networks that each have their own.
 fn check_trunk(fields: &mut Fields<'_>, network: &Network) {
     if !network.is_trunk() {
         return;

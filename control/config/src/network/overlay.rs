@@ -23,10 +23,10 @@ pub struct Overlay {
 /// The handling of ARP requests and neighbour solicitations for unknown addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum UnknownNeighbor {
-    /// Flood them to every host that has endpoints in the network.
+    /// Flood the requests to every host that has endpoints in the network.
     #[default]
     Flood,
-    /// Drop them.
+    /// Drop ARP requests and neighbour solicitations for unknown addresses.
     Drop,
 }
 

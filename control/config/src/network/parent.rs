@@ -27,7 +27,7 @@ pub struct Parent {
     pub device: String,
     /// The I/O backend.
     pub io: Io,
-    /// Whether to use AF_PACKET, which flow offload needs, unless a network sets `io`.
+    /// Whether to drive the device with AF_PACKET, which kernel flow offload needs, unless a network sets `io` explicitly.
     pub prefer_offload: bool,
     /// The VLANs that belong to the network.
     pub lan: Lan,

@@ -9,10 +9,10 @@ use crate::document::fields::Fields;
 use crate::document::key::keywords;
 use crate::document::{Node, Path};
 
-/// The routing keys of a file's networks, by their names. Networks with the defaults are left out.
+/// The NAT and gateway mode settings of each network, by name. Networks with the default settings are left out.
 pub type Routings = BTreeMap<String, Routing>;
 
-/// The keys of `[[network]]` that concern only the host's kernel.
+/// A network's NAT and gateway mode settings, which affect only the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routing {
     /// The gateway modes of IPv4 and IPv6.
@@ -25,14 +25,14 @@ pub struct Routing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum GatewayMode {
-    /// Only at published ports of the host.
+    /// Endpoints are reachable only through the host's published ports.
     #[default]
     Nat,
-    /// Also at every port of the endpoints' own addresses.
+    /// Endpoints are reachable through published ports, and directly at any port of their own addresses.
     NatUnprotected,
-    /// Without NAT: at the endpoints' own addresses, on the target ports of published ports.
+    /// There is no NAT: endpoints are reachable at their own addresses, but only on the target ports of published ports.
     Routed,
-    /// Unreachable, and the host has no address in the network.
+    /// Endpoints are unreachable from outside, and the host has no address in the network.
     Isolated,
 }
 
@@ -98,7 +98,7 @@ impl Routing {
         }
     }
 
-    /// The mode of an IP version.
+    /// The gateway mode for IPv4 or IPv6.
     pub fn mode(&self, is_v4: bool) -> GatewayMode {
         self.modes[usize::from(!is_v4)]
     }

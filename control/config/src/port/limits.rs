@@ -117,7 +117,7 @@ impl Limits {
         Self { storm: fields.explicit(LimitsKeys::storm), egress, ingress }
     }
 
-    /// The table in an API body; `None` if there are no limits.
+    /// Serializes the `limits` table for an API body; `None` if there are no limits.
     pub fn to_json(self) -> Option<Value> {
         let has_limit = self.storm.is_some() || self.egress.is_some() || self.ingress.is_some();
         has_limit.then(|| LimitsKeys::to_json(&self))
@@ -186,7 +186,7 @@ impl fmt::Display for Rates {
     }
 }
 
-/// Clauses to append to a sentence about the endpoint; empty without limits.
+/// Formats the limits as a suffix for an endpoint's one-line description; empty if there are no limits.
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(storm) = self.storm {

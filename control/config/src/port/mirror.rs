@@ -75,7 +75,7 @@ impl Mirror {
         Some(Self { port: port?, filter, filter_text, snaplen })
     }
 
-    /// The table in an API body.
+    /// Serializes the mirror settings for an API body.
     pub fn to_json(&self) -> Value {
         MirrorKeys::to_json(self)
     }

@@ -30,15 +30,15 @@ use crate::schema::shape::Shape;
 /// A port, with all defaults filled in that don't depend on other objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Port {
-    /// The name of its network.
+    /// The name of the port's network.
     pub network: String,
-    /// Unique among the ports of all networks.
+    /// The port's name, which is unique across all networks.
     pub name: String,
     /// The port's device.
     pub device: Device,
-    /// The explicit addresses. [Others](Self::is_given) may be allocated.
+    /// The explicitly configured IP addresses. [Further ones](Self::is_given) may be allocated.
     pub addresses: Vec<Address>,
-    /// Whether heddle allocates any address for it.
+    /// Whether heddle allocates IP addresses for this port.
     pub allocate: bool,
     /// Whether the explicit addresses are assigned even while quarantined, for external IPAM.
     pub reuse: bool,
@@ -96,8 +96,8 @@ impl Port {
         fields.is_valid().then_some(port)
     }
 
-    /// Whether heddle allocates addresses in addition to the explicit ones. A container engine that
-    /// specifies any address configures no others.
+    /// Whether heddle allocates addresses in addition to the explicit ones. It does not for a device whose container
+    /// engine has specified an address, because the engine would not configure others.
     pub fn takes_more(&self) -> bool {
         self.allocate && (self.addresses.is_empty() || !self.device.is_an_engines())
     }

@@ -16,15 +16,15 @@ use crate::text;
 /// An endpoint on another host. `Display` gives its name in messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
-    /// The name of its network.
+    /// The name of the remote endpoint's network.
     pub network: String,
-    /// The name of the peer that hosts it.
+    /// The name of the peer that hosts the endpoint.
     pub peer: String,
     /// The endpoint's name on its own host.
     pub name: Option<String>,
     /// Additional DNS names.
     pub aliases: Vec<String>,
-    /// All its addresses, in the same order as on its own host.
+    /// All of the endpoint's IP addresses, in the same order as on its own host.
     pub addresses: Vec<Address>,
     /// The MAC address; `None` is the default that its own host derives.
     pub mac: Option<MacAddr>,

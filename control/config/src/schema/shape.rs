@@ -14,7 +14,7 @@ pub(crate) enum Shape {
     Integer(u64, u64),
     Keywords(&'static [&'static str]),
     Text {
-        /// The name of the format, with its article.
+        /// The format's name for documentation, with an indefinite article, as in "a duration".
         title: &'static str,
         example: &'static str,
         /// An ECMA-262 pattern that matches all valid strings, and some invalid ones.

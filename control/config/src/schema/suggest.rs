@@ -6,7 +6,7 @@ pub(crate) fn nearest<'c>(
     word: &str,
     candidates: impl Iterator<Item = &'c str>,
 ) -> Option<&'c str> {
-    // No key is that long, and the distance costs the product of the lengths.
+    // Long words get no suggestion: no key is that long, and the edit distance takes time proportional to the product of the lengths.
     let length = word.chars().take(64).count();
     if length == 64 {
         return None;

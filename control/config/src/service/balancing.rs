@@ -73,9 +73,9 @@ pub(super) const AFFINITY: Format<Affinity> = Format::new(
 /// Conntrack idle timeouts that override the defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Idle {
-    /// For established TCP connections.
+    /// The idle timeout of established TCP connections.
     pub tcp: Option<Interval>,
-    /// For UDP flows.
+    /// The idle timeout of UDP flows.
     pub udp: Option<Interval>,
 }
 

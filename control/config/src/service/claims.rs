@@ -8,10 +8,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::listener::Listener;
 
-/// The address to which a claim is confined; `None` is an exclusive claim.
+/// The host address on which a port is published; `None` reserves the port on all addresses.
 type Scope = Option<IpAddr>;
 
-/// Disjoint ranges by their first port, each with its last port and its owner.
+/// Disjoint port ranges, keyed by their first port, each with its last port and the name of the service that owns it.
 type Ranges = BTreeMap<u16, (u16, String)>;
 
 /// The published ports of listeners, with the names of their owners. Listeners without a fixed

@@ -81,7 +81,7 @@ const CHECK_TIME: Format<Interval> = Format::new(DURATION, |node| {
     values::parse_duration(node, "a duration such as \"2s\"", range)
 });
 
-/// The target of a request line (RFC 9112, 3.2.1), without characters that would end it.
+/// The path of an HTTP health check (RFC 9112, 3.2.1), without characters that would end the request line.
 const HTTP_PATH: Format<String> =
     Format::new(Shape::text("an HTTP path", "/health", "^/[!-~]*$"), |node| {
         let advice = "start it with `/` and use only printable ASCII characters without spaces";
@@ -119,7 +119,7 @@ impl Health {
         fields.values_are_valid().then_some(health)
     }
 
-    /// The table in an API body.
+    /// Serializes the health check for an API body.
     pub fn to_json(&self) -> Value {
         HealthKeys::to_json(self)
     }

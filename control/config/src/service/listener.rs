@@ -18,13 +18,13 @@ use crate::schema::shape::Shape;
 /// A port or port range on which a service listens at each of its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listener {
-    /// The first port, which is also the backends' unless they override it.
+    /// The first port of the service. Backends are contacted on the same port unless they override it.
     pub port: u16,
     /// TCP, UDP or SCTP.
     pub protocol: u8,
     /// The host port for external clients, if any.
     pub published: Option<Published>,
-    /// The number of consecutive ports, from `port` and from the published port on; at least 1.
+    /// The number of consecutive ports in the range, for both the service and the published ports; at least 1.
     pub count: u16,
 }
 
@@ -33,9 +33,9 @@ pub struct Listener {
 pub struct Published {
     /// The port; `None` allocates one.
     pub port: Option<u16>,
-    /// Whether only hosts with a backend publish it, and forward only to their own backends.
+    /// Whether the port is published only on hosts that have a backend, which forward only to their local backends.
     pub is_local: bool,
-    /// Whether Docker's swarm publishes it too. heddle takes its traffic even if the engine has bound it.
+    /// Whether Docker swarm publishes the port too. heddle then takes its traffic even if Docker Engine has bound the port.
     pub is_swarm: bool,
     /// The host address to publish on. `0.0.0.0` and `::` are all addresses of one IP version, and
     /// `None` is all addresses.
@@ -213,7 +213,7 @@ impl fmt::Display for Listener {
     }
 }
 
-/// The "expected" text of the error if `published` and `target` differ in length.
+/// The description of the valid value for the error message, if `published` and `target` are ranges of different lengths.
 fn length_mismatch(target: PortRange, published: HostPorts) -> Option<String> {
     match (target.count, published.ports) {
         (1, None) => None,

@@ -30,11 +30,11 @@ const MAX_BACKENDS: usize = 1000;
 /// A load-balanced service, reached at virtual IP addresses or by DNS round robin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Unique among services.
+    /// The service's name, which is unique among services.
     pub name: String,
     /// The cluster host that defines the service; `None` is this host.
     pub host: Option<String>,
-    /// The name of its network.
+    /// The name of the service's network.
     pub network: String,
     /// Whether its name resolves to virtual IP addresses or to the backends.
     pub mode: Mode,
@@ -102,7 +102,7 @@ impl Service {
         self.ports.iter().any(|port| port.published.is_some())
     }
 
-    /// Whether it only publishes ports of one container, as a runtime's `-p` does. There is nothing to balance then.
+    /// Whether the service only publishes ports of a single container, as `docker run -p` does, and so needs no load balancing.
     pub fn is_container_port(&self) -> bool {
         self.mode == Mode::Dnsrr
             && self.is_published()

@@ -12,7 +12,7 @@ fn read(port: &Value) -> Result<Listener, String> {
     service.map(|service| service.ports[0]).map_err(|problems| problems[0].to_string())
 }
 
-/// Validates one service for each text of keys, and returns the report if there is one.
+/// Validates a configuration with one service for each TOML fragment, and returns the error report, if any.
 fn report(services: &[&str]) -> Option<String> {
     let service = |(index, keys): (usize, &&str)| {
         format!("[[service]]\nname = \"s{index}\"\nnetwork = \"web\"\n{keys}\n")
@@ -113,7 +113,7 @@ fn listener() -> impl Strategy<Value = Listener> {
     })
 }
 
-/// Every protocol, address and port that a listener denies to others.
+/// Every combination of protocol, host address and port that a listener occupies.
 fn sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
     let published = listener.published.unwrap();
     let covers = |host: &IpAddr| match published.address {

@@ -60,7 +60,7 @@ fn absent_underlay_and_overlay_keys_get_their_defaults() {
     let unknown_neighbor = UnknownNeighbor::Flood;
     let overlay = Overlay { vni: None, unknown_neighbor, encrypted: false, derives_mtu: true };
     assert_eq!(web.overlay, Some(overlay));
-    // Unlike on a parent's LAN, the first address is the gateway's, on every host.
+    // In an overlay, unlike on a physical LAN, the gateway takes the subnet's first address on every host.
     assert_eq!(web.subnets[0].gateway, Some("10.0.9.1".parse().unwrap()));
     assert_eq!(web.to_json()["mtu"], "auto");
 }

@@ -8,13 +8,12 @@ use std::time::Duration;
 use super::*;
 use crate::file::read_text;
 
-/// Puts `lines` into the first network of an otherwise good configuration, as its fourth line
-/// and on.
+/// An otherwise valid configuration with `lines` in its first network, starting at line 4.
 fn network(lines: &str) -> String {
     bridge("web", lines) + &bridge("other", "subnets = [\"10.7.0.0/24\"]")
 }
 
-/// Puts `lines` into a port of a good network, as its ninth line and on.
+/// An otherwise valid configuration with `lines` in a port, starting at line 9.
 fn port(lines: &str) -> String {
     format!(
         "[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
@@ -23,7 +22,7 @@ fn port(lines: &str) -> String {
     )
 }
 
-/// Puts `lines` into a memory port of a good network, as its tenth line and on.
+/// An otherwise valid configuration with `lines` in an in-memory port, starting at line 10.
 pub(super) fn memory(lines: &str) -> String {
     port(&format!("kind = \"memory\"\n{lines}"))
 }

@@ -13,7 +13,7 @@ use crate::file::{ROOT, read};
 use crate::schema::KeySpec;
 use crate::schema::shape::Shape;
 
-/// The keys that [`FULL`] does not have.
+/// A configuration with the keys that the example [`FULL`] lacks.
 const OTHER_KEYS: &str = r#"
 [host]
 docker = "/run/docker/plugins/heddle.sock"
@@ -195,8 +195,8 @@ fn examples_have_every_key_and_are_valid() {
     assert_eq!(missing_keys.len(), 0, "keys without an example");
 }
 
-/// Both reject values of the wrong type, which shows that each key is read. The reader accepts the
-/// schema's keywords, range limits and examples.
+/// The parser and the JSON schema both reject values of the wrong type, which shows that each key is read. The parser
+/// accepts the schema's keywords, range limits and examples.
 #[test]
 fn the_reader_and_the_schema_agree_on_each_key() {
     let types = json!([1.5, null, true, -1, "\u{1}", [[]], { "\u{1}": 1.5 }]);

@@ -99,8 +99,7 @@ fn vip_is_allocated_except_with_dnsrr_or_on_overlays() {
     assert!(!dnsrr.services[0].is_allocated());
     let dnsrr_with_vip = service(&format!("{PORTS}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
     assert_rejected(&dnsrr_with_vip, 10, 1, "service[0].vip", Kind::Conflict);
-    // Without a gateway, nothing answers for the VIP. On an overlay, each host would allocate
-    // another.
+    // Without a gateway, nothing answers ARP for the VIP. On an overlay, each host would allocate a different VIP.
     let text = service(PORTS);
     let no_subnets = text.replace("subnets = [\"10.0.9.0/24\"]\n", "");
     assert_rejected(&no_subnets, 6, 11, "service[0].network", Kind::Conflict);

@@ -36,8 +36,8 @@ pub struct Encryption {
 pub struct KeyPolicy {
     /// The cipher of outbound packets. Each peer chooses its own.
     pub cipher: Cipher,
-    /// Whether ESP is encapsulated in UDP. It is in both directions if either host asks for it.
-    /// `None` falls back to UDP for peers from which no raw ESP arrives.
+    /// Whether ESP is encapsulated in UDP. If either host requests that, it applies in both directions. `None` uses raw
+    /// ESP, and falls back to UDP for peers from which no raw ESP arrives.
     pub udp_encap: Option<bool>,
     /// The maximum key age. Rekeying starts up to a tenth earlier, to spread it over time.
     pub time: Duration,

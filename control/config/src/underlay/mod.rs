@@ -34,7 +34,7 @@ pub struct Underlay {
     /// Whether outer UDP checksums are computed over IPv4 by AF_XDP and flow offload. Over IPv6, and
     /// by sockets, they always are.
     pub udp_checksum: bool,
-    /// Obsolete: earlier versions bypassed the host's kernel for egress with it.
+    /// Obsolete and ignored: in earlier versions, this made egress traffic bypass the host's kernel.
     pub masquerade: bool,
     /// Direct server return: replies to clients of published ports leave through this device,
     /// whichever host received the request. The network must allow other hosts' source addresses.

@@ -15,10 +15,10 @@ use crate::document::key::{Format, keys, list};
 use crate::document::values::{self, NAME, UNDERLAY_ADDRESS};
 use crate::schema::shape::Shape;
 
-/// Another host.
+/// Another host that shares overlay networks with this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Unique among peers, ports and parents, since commands take any of them.
+    /// The peer's name. It is unique among peers, ports and parent devices, because commands accept any of these names.
     pub name: String,
     /// The peer's VXLAN tunnel address.
     pub address: IpAddr,
@@ -87,7 +87,7 @@ impl FromStr for Fingerprint {
     type Err = BadFingerprint;
 
     fn from_str(text: &str) -> Result<Self, BadFingerprint> {
-        // `octets` would accept a sign.
+        // A `+` is rejected here, because the hex parser would accept it as a sign.
         let hex = text.strip_prefix("sha256:").filter(|hex| !hex.contains('+'));
         let octets = hex.and_then(|hex| SecretString(hex.to_owned()).octets());
         Ok(Self(*octets.ok_or_else(|| BadFingerprint(text.chars().take(80).collect()))?))

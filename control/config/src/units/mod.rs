@@ -120,7 +120,7 @@ impl Interval {
         Self(seconds.saturating_mul(1_000_000_000))
     }
 
-    /// An interval of whole milliseconds, saturating likewise.
+    /// An interval of whole milliseconds, saturating at 2^64 nanoseconds.
     pub const fn from_millis(milliseconds: u64) -> Self {
         Self(milliseconds.saturating_mul(1_000_000))
     }

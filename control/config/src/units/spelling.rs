@@ -4,7 +4,7 @@
 pub(super) enum Scale {
     /// A multiple of the smallest unit.
     Factor(u64),
-    /// Tools disagree; the text names both readings.
+    /// Tools disagree on the unit's meaning. The string describes both meanings for the error message.
     Ambiguous(String),
 }
 

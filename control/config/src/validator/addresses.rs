@@ -70,7 +70,7 @@ impl AddressOwners {
         addresses.iter().enumerate().filter_map(problem).collect()
     }
 
-    /// The "expected" text of the error if `address` can't be assigned in `network`.
+    /// If `address` can't be assigned in `network`, describes a valid address for the error message.
     fn check_address(&self, address: &Address, network: &Network) -> Option<String> {
         let ip = address.ip;
         let Some(subnet) = network.subnet_of(ip) else {

@@ -190,7 +190,7 @@ impl ObjectValidator {
         let mut problems =
             self.addresses.conflicts(&remote.addresses, network, "address", "remote");
         problems.extend(self.tunnels.missing_keys(&remote.peer, network));
-        // A default MAC address is derived from the IP address, so it would repeat that conflict.
+        // A default MAC address is derived from the IP address, so after an IP conflict a MAC conflict is not reported as well.
         if remote.mac.is_some() || problems.is_empty() {
             let mac = remote.station(network);
             let key = if remote.mac.is_some() { "mac" } else { "address" };

@@ -20,7 +20,7 @@ pub(crate) struct Parents(BTreeMap<String, ParentUsage>);
 /// Which networks use one parent, and for what.
 #[derive(Debug, Clone, Default)]
 struct ParentUsage {
-    /// The name of one network on this parent, for error messages.
+    /// The name of any one network on this parent device, for error messages.
     any_network: String,
     /// The explicit I/O backend, and the network that sets it.
     io: Option<(Io, String)>,
@@ -147,7 +147,7 @@ impl ParentUsage {
         Some(conflict(key, reason, expected))
     }
 
-    /// The "expected" text of the error if the untagged frames are already in use.
+    /// If another network already uses the parent's untagged frames, describes a valid parent for the error message.
     fn untagged_conflict(&self, device: &str) -> Option<String> {
         if let Some(network) = &self.untagged {
             let reason = format!("whose untagged frames belong to network `{network}`");
@@ -160,7 +160,7 @@ impl ParentUsage {
         Some(format!("a parent other than {device}, {reason}"))
     }
 
-    /// The "expected" text of the error if the VLAN is already in use.
+    /// If another network already uses the VLAN, describes a valid VLAN for the error message.
     fn vlan_conflict(&self, vid: Vid, device: &str) -> Option<String> {
         if let Some(network) = self.vlans.get(&vid) {
             return Some(format!("a VLAN of {device} not used by network `{network}`"));
@@ -171,7 +171,7 @@ impl ParentUsage {
         Some(format!("a VLAN of {device} other than the native one (set by `{trunk}`), {reason}"))
     }
 
-    /// The "expected" text of the error if a trunk can't have this native VLAN.
+    /// If a trunk can't have this native VLAN, describes a valid one for the error message.
     fn native_conflict(&self, vid: Vid, device: &str) -> Option<String> {
         if let Some((native, trunk)) = self.native.as_ref().filter(|(native, _)| *native != vid) {
             return Some(format!("{native}, the native VLAN of {device} set by network `{trunk}`"));

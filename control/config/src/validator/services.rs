@@ -68,7 +68,7 @@ impl Service {
         listeners.windows(2).find(overlaps).map(|pair| pair[1])
     }
 
-    /// Checks that the longest port range fits above each backend's own port, which is its first.
+    /// Checks that a backend's port, as the start of the service's longest port range, does not make that range exceed 65535.
     fn backend_port_overflow(&self) -> Option<Problem> {
         let count = self.ports.iter().map(|listener| listener.count).max()?;
         let max_port = u16::MAX - count.saturating_sub(1);

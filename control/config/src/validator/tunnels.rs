@@ -52,7 +52,7 @@ impl Tunnels {
         (!self.is_peer(name)).then(|| unknown_reference(name, "peer", peer_names))
     }
 
-    /// Describes the object that has this name, which ports and parents must then not use.
+    /// Describes the peer or underlay device that has this name, if any. Ports and parent devices must not reuse such a name.
     pub(crate) fn name_owner(&self, name: &str) -> Option<String> {
         let underlay = self.is_underlay_device(name).then_some("the underlay's device");
         self.is_peer(name).then_some("a peer").or(underlay).map(str::to_owned)
@@ -164,7 +164,7 @@ impl Tunnels {
         problems
     }
 
-    /// The "expected" text of the error if the peer can't have its addresses.
+    /// If the peer's addresses conflict with the underlay or other peers, describes valid ones for the error message.
     fn address_conflict(&self, peer: &Peer) -> Option<String> {
         let local =
             self.underlay.iter().flatten().flat_map(|underlay| [underlay.address, underlay.other]);

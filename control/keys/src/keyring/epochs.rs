@@ -1,5 +1,4 @@
-//! The inbound and outbound SAs with one peer, grouped by epoch, with their installation and
-//! expiry.
+//! The inbound and outbound SAs with one peer, grouped by the key exchange (epoch) that created them, with installation and expiry.
 
 use std::time::Duration;
 
@@ -18,10 +17,10 @@ pub(super) const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
 const GRACE_DIVISOR: u32 = 8;
 const MAX_INBOUND_EPOCHS: usize = 16;
 
-/// It has no secrets, and is passed on in a hot restart. Changes return their data plane commands.
+/// The SAs with one peer. This has no secrets, and is passed on in a hot restart. Its methods return commands for the data plane.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Epochs {
-    /// Oldest first.
+    /// The inbound SAs of each key exchange, oldest first.
     inbound: Vec<Inbound>,
     outbound: Option<Outbound>,
 }
@@ -30,17 +29,17 @@ pub(super) struct Epochs {
 struct Inbound {
     #[serde(rename = "link")]
     conn: ConnectionId,
-    /// Indexed by the peer's worker.
+    /// The SPI of each SA, indexed by the peer's sending worker thread.
     spis: Vec<Spi>,
     #[serde(rename = "until")]
     expires_at: Duration,
-    /// How long they are kept after the peer has stopped using them.
+    /// How long these SAs are kept after the peer has stopped using them.
     grace: Duration,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Outbound {
-    /// Indexed by this host's worker.
+    /// The SPI of each SA, indexed by this host's sending worker thread.
     spis: Vec<Spi>,
     cipher: Cipher,
     in_udp: bool,
@@ -114,7 +113,7 @@ impl Epochs {
         self.inbound.len() >= MAX_INBOUND_EPOCHS
     }
 
-    /// Starts the grace period of all inbound epochs except that of this connection and the one with
+    /// Starts the grace period of all inbound SAs, except those negotiated on `conn` and those from the same exchange as
     /// `sending`, the SPI that the peer reports using.
     pub(super) fn retire(&mut self, conn: ConnectionId, sending: Option<Spi>, now: Duration) {
         for epoch in &mut self.inbound {

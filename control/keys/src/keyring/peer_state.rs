@@ -16,8 +16,7 @@ use crate::{Command, KeyExchangeError, Peer, Status, Usage};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The longest delay, which bounds how long a returning peer waits for new keys.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// SAs that reach a volume limit sooner are rekeyed only after this time, because only a few old
-/// epochs can be kept.
+/// SAs that reach a packet or byte limit sooner are rekeyed only after this time, because only a few generations of old SAs can be kept.
 const MIN_REKEY_INTERVAL: Duration = Duration::from_secs(4);
 /// This many packets sent and none received, for [`UDP_FALLBACK_DELAY`], suggest that plain ESP is blocked.
 const UDP_FALLBACK_PACKETS: u64 = 16;
@@ -42,7 +41,7 @@ pub(super) struct PeerState {
 #[derive(Debug, Default)]
 struct Failures {
     count: u32,
-    /// How many of the last ones were all refusals, or all other errors. Each such run is logged once.
+    /// The length of the latest run of similar failures: all refusals by the peer, or all other errors. Each run is logged once.
     run_length: u32,
     last: Option<KeyExchangeError>,
     is_expiry_logged: bool,
@@ -121,8 +120,8 @@ impl PeerState {
         self.close_exchange(cx);
     }
 
-    /// Advances the next exchange to the time that the policy requires, but not before `start`. With
-    /// changed SA parameters it begins at `start`.
+    /// Brings the next key exchange forward to the time that the rekeying policy requires, but not before `start`. If the
+    /// SA parameters have changed, it begins at `start`.
     pub(super) fn reschedule(&mut self, start: Duration, parameters_changed: bool, cx: &Context) {
         let installed_at = self.epochs.installed_at().filter(|_| !parameters_changed);
         let deadline = installed_at.map_or(start, |time| start.max(time + cx.policy.time));
@@ -151,7 +150,7 @@ impl PeerState {
         }
     }
 
-    /// Stores the exchange again with its next phase, or ends it.
+    /// Handles an event of a running key exchange, which then either moves to its next phase or ends.
     fn advance(&mut self, exchange: Exchange, event: Event, cx: &mut Context) {
         use Event::{Applied, Connected, Received};
         let Exchange { conn, phase, mut local, expires_at } = exchange;
@@ -273,7 +272,7 @@ impl PeerState {
     pub(super) fn handle_timeout(&mut self, cx: &mut Context) {
         let removals = self.epochs.expire(cx.now, cx);
         self.apply(removals, None, cx);
-        // If rekeying fails, the retries run this check often enough.
+        // This check needs no timer of its own, because failed rekeying attempts are retried often enough.
         if self.epochs.installed_at().is_some_and(|time| time + cx.policy.time * 3 / 2 <= cx.now) {
             self.warn_of_expiry(cx);
         }
@@ -314,8 +313,8 @@ impl PeerState {
         }
     }
 
-    /// Whether this host's exchange wins when the peer starts one too. It must already be connected, so
-    /// that the peer sees it and decides by the same rule.
+    /// Whether this host's key exchange takes precedence if the peer starts one at the same time. The local exchange must
+    /// already be connected, so that the peer sees both and decides by the same rule.
     fn wins_collision(&self, cx: &Context) -> bool {
         let phase = self.exchange.as_ref().map(|exchange| &exchange.phase);
         let is_connected =

@@ -16,7 +16,7 @@ use crate::message::SaParameters;
 use crate::secret::Role;
 use crate::testing::{HOUR, PEER, spi};
 
-/// The SAs of a first exchange.
+/// The descriptions of the SAs that a first key exchange installs.
 const INBOUND_SAS: [&str; 3] =
     ["in 0 1000 aes-256-gcm", "in 1 1001 aes-256-gcm", "in 2 1002 aes-256-gcm"];
 const OUTBOUND_SAS: [&str; 2] = ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"];
@@ -26,7 +26,7 @@ struct Fixture {
     now: Duration,
 }
 
-/// The lower fingerprint wins a collision.
+/// A test peer whose fingerprint repeats this byte. If both hosts start an exchange at once, the lower fingerprint wins.
 fn peer(fingerprint: u8) -> Peer {
     let address = [192, 0, 2, fingerprint].into();
     Peer { id: PEER, address, fingerprint: Fingerprint([fingerprint; 32]) }
@@ -55,12 +55,12 @@ fn installed(first_spi: u32, sending: Option<u32>) -> Message {
 }
 
 impl Fixture {
-    /// With the fingerprint 5 and two workers; SPIs count from 1,000.
+    /// A host with two workers, whose fingerprint repeats the byte 5 and whose SPIs count from 1,000.
     fn new(peers: &[Peer]) -> Self {
         Self::with(1000.., &spec(peers))
     }
 
-    /// Its random numbers come from an iterator, and are zero after that ends.
+    /// A host whose random numbers come from `numbers`, and are zero after that ends.
     fn with(mut numbers: impl Iterator<Item = u32> + Send + 'static, spec: &KeyingSpec) -> Self {
         let host = Host { fingerprint: Fingerprint([5; 32]), workers: 2 };
         let mut keyring = Keyring::new(host, Box::new(move || numbers.next().unwrap_or(0)));
@@ -252,7 +252,7 @@ fn sas_expire_when_rekeying_keeps_failing() {
     }
     assert_eq!(outbound, Some(24 * HOUR));
     assert_eq!(alarms, [18 * 60], "in minutes");
-    // The peer may have begun to use its SAs later.
+    // Inbound SAs outlive outbound ones, because the peer may have begun to use them later.
     assert_eq!(inbound, Some(24 * HOUR + EXCHANGE_TIMEOUT + MAX_GRACE_PERIOD));
     assert!((12 * 3600 / 40..=13 * 3600 / 25).contains(&tries), "{tries} tries in 12 hours");
 }

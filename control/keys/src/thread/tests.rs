@@ -1,5 +1,4 @@
-//! Tests with two real key exchange threads on loopback addresses. The tests play their data
-//! planes.
+//! Tests with two real key exchange threads on loopback addresses. The tests simulate the hosts' data planes.
 
 use std::io::ErrorKind;
 
@@ -11,7 +10,7 @@ use super::*;
 use crate::Direction;
 use crate::testing::{HOUR, Key, PEER, SaTable, WORKERS, new_identity};
 
-/// Long enough for a busy machine.
+/// The timeout of each test step, long enough for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// A host's key exchange thread, and the SAs that it has installed.

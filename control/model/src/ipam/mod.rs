@@ -31,8 +31,7 @@ pub const QUARANTINE: Duration = Duration::from_secs(60);
 pub struct Lease {
     /// An endpoint's name, or `service ` followed by a service's name.
     pub owner: String,
-    /// `None` while the address is held; otherwise the end of its quarantine, on the clock of
-    /// `now`.
+    /// `None` while the address is in use; otherwise the time at which its quarantine ends.
     pub rests_until: Option<Duration>,
 }
 
@@ -145,8 +144,7 @@ pub struct Ipam {
     networks: BTreeMap<String, Arc<Network>>,
     /// This host's address blocks in networks whose addresses the cluster manages.
     address_blocks: Arc<BTreeMap<String, Vec<AddressBlock>>>,
-    /// Addresses that were allocated here but belong to another host, until their local owners are
-    /// readdressed.
+    /// Addresses that were allocated here but belong to another host. They are marked until their local owners get new addresses.
     yielded_addresses: Arc<BTreeSet<(String, IpAddr)>>,
 }
 
@@ -175,8 +173,7 @@ impl Ipam {
         Self { quarantine, networks, address_blocks, yielded_addresses }
     }
 
-    /// Restores the leases from stored records. A quarantine is cut to its full length from `now`,
-    /// in case the clock was set back.
+    /// Restores the leases from stored records. No quarantine ends later than `now + quarantine`, in case the clock was set back.
     pub fn restore(
         quarantine: Duration,
         records: impl IntoIterator<Item = Record>,
@@ -287,7 +284,7 @@ impl Ipam {
         state.leases.keys().map(|address| deletion(name, *address)).collect()
     }
 
-    /// Ends an address's quarantine, for a caller with its own IPAM.
+    /// Ends an address's quarantine early, for a caller that has its own IPAM.
     pub fn wake(&mut self, network: &str, address: IpAddr) {
         if let Ok(state) = self.network_mut(network)
             && state.leases.get(&address).is_some_and(|lease| lease.rests_until.is_some())

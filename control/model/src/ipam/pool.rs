@@ -105,7 +105,7 @@ impl Pool {
     pub(super) fn next_free(&mut self, in_use: InUse<'_>, now: Duration) -> Option<IpNet> {
         let range = self.subnet.range;
         let (first, last) = (to_number(range.network()), to_number(range.broadcast()));
-        // The 2 are the network and broadcast addresses.
+        // The added 2 accounts for the network and broadcast addresses.
         let max_in_use = in_use.leases.len() + in_use.remote.len() + self.excluded.len() + 2;
         let mut candidate = if (first..=last).contains(&self.cursor) { self.cursor } else { first };
         let range_span = last - first;

@@ -289,7 +289,7 @@ impl Harness {
     }
 }
 
-/// A host of the small subnet, or one just outside it.
+/// The address with this host number, which is in the test subnet or just outside it.
 fn address(host: u8) -> IpAddr {
     IpAddr::from([10, 0, 9, host])
 }

@@ -27,8 +27,8 @@ pub struct Inventory {
     pub(crate) published: AllocatedPorts,
     /// The number of remotes per peer and segment, without zero entries.
     pub(crate) remote_counts: Map<(PortId, SegmentId), usize>,
-    /// Whether an endpoint has a fallback MAC address because its default is in use. Only a full
-    /// plan can reassign MAC addresses then.
+    /// Whether any endpoint has a fallback MAC address because its default one is in use. If so, removals need a full
+    /// plan, which can reassign MAC addresses.
     pub(crate) has_fallback_mac: bool,
     /// The state of the underlay's device that this inventory was planned for.
     pub(crate) link: Link,
@@ -47,7 +47,7 @@ pub struct Plan {
     pub records: Vec<ipam::Record>,
     /// VNI changes to store.
     pub vnis: Vec<VniRecord>,
-    /// Drain changes to store.
+    /// The starts and ends of backend drains to store.
     pub drains: Vec<DrainRecord>,
     /// Changes of allocated published ports to store.
     pub published: Vec<PublishedRecord>,
@@ -93,8 +93,7 @@ impl Inventory {
         &self.model
     }
 
-    /// The state of the underlay's device that this was planned for; the default without an
-    /// underlay.
+    /// The state of the underlay's device that this inventory was planned for; the default if there is no underlay.
     pub fn link(&self) -> &Link {
         &self.link
     }
@@ -104,7 +103,7 @@ impl Inventory {
         &self.ipam
     }
 
-    /// The state that has no accessor, so that tests can compare two inventories.
+    /// Exposes the private fields that have no accessor, so that tests can compare two inventories.
     #[cfg(feature = "testing")]
     pub fn bookkeeping(&self) -> (&Drains, &Map<(PortId, SegmentId), usize>, bool) {
         (&self.drains, &self.remote_counts, self.has_fallback_mac)

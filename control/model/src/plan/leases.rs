@@ -137,8 +137,8 @@ impl Planner<'_> {
     }
 }
 
-/// Whether a port keeps a leased address: an explicit one, or its first still valid automatic one
-/// of an IP version. An automatic one is added to `kept_addresses`.
+/// Whether a port keeps a leased address: either an explicit one, or its first automatic address of an IP version that is
+/// still valid. A kept automatic address is added to `kept_addresses`.
 fn keeps_address(
     port: &config::Port,
     network: &config::Network,

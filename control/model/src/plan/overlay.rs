@@ -36,7 +36,7 @@ impl Planner<'_> {
         let old_underlay = self.old.underlay.as_ref().filter(|old| old.spec.device == *device);
         let candidates = || assigned_addresses(&link, old_underlay.map(|old| old.address));
         let link_address = candidates().find(is_peer_family);
-        // Without peers, either family will do.
+        // Without peers, an address of either IP version is acceptable.
         let any_family = || candidates().next().filter(|_| desired.peers.is_empty());
         let placeholder = || link.addresses.iter().copied().find(is_peer_family);
         let address = spec.address.or(link_address).or_else(any_family).or_else(placeholder);
@@ -50,7 +50,7 @@ impl Planner<'_> {
         }
         let old_address =
             old_underlay.map(|old| old.address).filter(|old| old.is_ipv4() == address.is_ipv4());
-        // A removed address is kept, because it is likely to return.
+        // If the device has lost its address, the previous one stays in use, because it is likely to return.
         let address =
             Some(address).filter(|a| !a.is_unspecified()).or(old_address).unwrap_or(address);
         let is_other_family = |other: &IpAddr| other.is_ipv4() != address.is_ipv4();
@@ -215,7 +215,7 @@ impl Planner<'_> {
     }
 }
 
-/// The device's addresses. The one in use comes first while the device has it, because peers know it.
+/// The device's addresses. The current tunnel address comes first while the device still has it, because peers send to it.
 fn assigned_addresses(link: &Link, in_use: Option<IpAddr>) -> impl Iterator<Item = IpAddr> {
     let in_use = in_use.filter(|address| link.addresses.contains(address));
     in_use.into_iter().chain(link.addresses.clone()).filter(|address| !address.is_unspecified())

@@ -19,7 +19,7 @@ use crate::{Desired, Endpoint, IdError, Model, Network, Origin, PlanError, Uplin
 pub(crate) struct Planner<'a> {
     pub(crate) old: &'a Model,
     pub(crate) next: Inventory,
-    /// The result so far, without its `next`.
+    /// The plan built so far. Its field `next` is filled in at the end.
     pub(super) plan: Plan,
     pub(super) now: Duration,
     /// The addresses of each endpoint and service, by lease owner.
@@ -32,7 +32,7 @@ pub(crate) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// A planner that changes `next`, which is what the plan takes over from `old`.
+    /// A planner for the transition from the model `old`. `next` is the starting state, which planning then modifies.
     pub(super) fn new(old: &'a Model, next: Inventory, now: Duration) -> Self {
         let (plan, addresses, released_addresses, is_underlay_mtu_known, errors) =
             Default::default();
@@ -230,7 +230,7 @@ impl<'a> Planner<'a> {
         vlans.map_err(report).ok()
     }
 
-    /// The `old` port ID of the object `name`, or else one for `owner`.
+    /// Keeps the `old` port ID of the object `name`, or else gets an ID for `owner`. Records an error if none is free.
     pub(super) fn port_id(
         &mut self,
         name: &str,

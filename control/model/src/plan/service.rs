@@ -98,7 +98,7 @@ impl Inventory {
         })
     }
 
-    /// Plans to take all backends of these services out, also those that drain; `None` if none is left.
+    /// Plans to mark all backends of these services as failing, and to end the drains of removed ones; `None` if nothing changes.
     pub fn close_services(&self, names: &BTreeSet<String>) -> Option<Plan> {
         self.change_status(names, |service| {
             service.standings.iter_mut().for_each(|status| status.is_failing = true);
@@ -106,7 +106,7 @@ impl Inventory {
         })
     }
 
-    /// Plans `change` to the backend status of these services.
+    /// Plans the result of applying `change` to the backend statuses of these services; `None` if nothing changes.
     fn change_status(
         &self,
         services: &BTreeSet<String>,
@@ -180,8 +180,8 @@ pub(crate) fn name_of_owner(owner: &str) -> Option<&str> {
 
 const OWNER_PREFIX: &str = "service ";
 
-/// Whether a service keeps a leased address: an explicit VIP or, without any, its first address in
-/// each subnet with a gateway. An automatic one is added to `kept`.
+/// Whether a service keeps a leased address: an explicit VIP or, if it has none, its first address in each subnet with a
+/// gateway. A kept automatic address is added to `kept`.
 pub(crate) fn keeps_address(
     service: &config::Service,
     network: &config::Network,

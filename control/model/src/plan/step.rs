@@ -38,7 +38,7 @@ impl Inventory {
         planner.finish().map(|plan| result.map(|()| plan))
     }
 
-    /// Whether a service selects the step's endpoint or remote by an alias.
+    /// Whether the changed endpoint has an alias that a service lists as a backend.
     fn affects_selected_backends(&self, step: &Step) -> bool {
         match step {
             Step::Endpoint { old, new } => old
@@ -55,8 +55,8 @@ impl Inventory {
 }
 
 impl Plan {
-    /// Appends a plan that starts where this one ends. Both must be steps of remotes, which have
-    /// nothing to store. The changes of each peer are merged into at most one.
+    /// Appends a plan that starts where this one ends. Both must change only remote endpoints, which have nothing to
+    /// store. The changes of each peer are merged into at most one.
     pub fn join(&mut self, later: Self) {
         self.next = later.next;
         for mut change in later.changes {
@@ -75,7 +75,7 @@ impl Plan {
     }
 }
 
-/// Each step returns `None` if a full plan is needed.
+/// The incremental planning methods. Each returns `None` if a full plan is needed instead.
 impl Planner<'_> {
     /// Plans a peer's change. The underlay's IP version follows the peers', so the first peer, the
     /// last peer and one of another IP version need a full plan.
@@ -169,7 +169,7 @@ impl Planner<'_> {
         for address in &spec.addresses {
             self.mark_remote(&spec.network, address.ip, || spec.to_string());
         }
-        // A local endpoint with this MAC address as its default needs another one.
+        // If a local endpoint has this MAC address as its default, a full plan must give it another.
         if self.old.residents.contains_key(&remote.station()) {
             return None;
         }
@@ -332,7 +332,7 @@ impl Planner<'_> {
     }
 }
 
-/// Returns `None` if an object was expected (the outer `Some`) but not found.
+/// Converts an optional lookup for use with `?`: `None` if an object was looked up (the outer `Some`) but not found.
 fn require_found<T>(found: Option<Option<T>>) -> Option<Option<T>> {
     found.map_or(Some(None), |found| found.map(Some))
 }

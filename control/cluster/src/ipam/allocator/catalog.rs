@@ -1,4 +1,4 @@
-//! The allocations behind changes of the [catalog](crate::ipam::catalog).
+//! Updates published ports and network settings in the allocator when the [catalog](crate::ipam::catalog) of cluster services changes.
 
 use std::time::Duration;
 
@@ -7,8 +7,7 @@ use super::{AllocError, Allocations, Publisher, RESERVED_OWNER, port_key};
 use crate::ipam::catalog::ServiceDefinition;
 
 impl Allocations {
-    /// Releases the ports of `old`, and gives those of `new` to the cluster. After an error nothing
-    /// has changed.
+    /// Releases the published ports of the `old` service, and reserves those of the `new` one cluster-wide. An error changes nothing.
     pub(crate) fn move_service_ports(
         &mut self,
         old: Option<&ServiceDefinition>,

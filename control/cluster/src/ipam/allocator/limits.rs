@@ -12,20 +12,18 @@ use crate::ipam::catalog::CatalogChange;
 pub(super) const MAX_NETWORKS: usize = 4096;
 pub(super) const MAX_SUBNETS: usize = 16;
 pub(super) const MAX_RESERVED: usize = 256;
-/// Maximum size of one network's settings, and of all together. Escaping at most doubles it on the
-/// wire.
+/// Maximum size of one network's settings, and of all networks' settings together. JSON escaping at most doubles it on the wire.
 pub(super) const MAX_SETTINGS_BYTES: usize = 16 << 10;
 pub(super) const MAX_TOTAL_SETTINGS_BYTES: usize = 8 << 20;
 /// Maximum blocks and single addresses in all networks, including those in quarantine.
 pub(super) const MAX_BLOCKS: usize = 1 << 19;
 /// Maximum published ports over all protocols.
 pub(super) const MAX_PUBLISHED_PORTS: usize = 1 << 16;
-/// Maximum networks that a host is in. Those in its configuration file need not be cluster
-/// networks.
+/// Maximum networks per host. It exceeds [`MAX_NETWORKS`], because a host's configuration file may define further networks.
 const MAX_NETWORKS_PER_HOST: usize = 2 * MAX_NETWORKS;
 
 impl AllocRequest {
-    /// Whether the operation is within the limits for a log entry, whatever its result.
+    /// Whether the operation is small and well-formed enough for a Raft log entry, even if it is then refused.
     pub fn is_bounded(&self) -> bool {
         let reserved = |subnet: &SubnetRequest| match subnet {
             SubnetRequest::Given { kept, .. } => kept.len(),

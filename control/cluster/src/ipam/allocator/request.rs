@@ -45,18 +45,18 @@ pub enum AllocRequest {
     },
     /// Creates a network.
     CreateNetwork {
-        /// Its name.
+        /// The name of the new network.
         name: String,
-        /// Its subnets; by default one for each IP version that has a pool.
+        /// The network's subnets; by default one for each IP version that has a pool.
         subnets: Option<Vec<SubnetRequest>>,
-        /// Its VNI, or `None` to assign one.
+        /// The network's VNI, or `None` to assign one.
         vni: Option<u32>,
-        /// Its other settings, which the allocator passes on to hosts unchanged.
+        /// The network's other settings, which the allocator passes on to hosts unchanged.
         settings: String,
     },
     /// Removes a network in which no host has addresses.
     RemoveNetwork {
-        /// Its name.
+        /// The name of the network to remove.
         name: String,
     },
     /// Leases a block of a network's addresses.
@@ -70,7 +70,7 @@ pub enum AllocRequest {
     Claim {
         /// The network's name.
         network: String,
-        /// The address.
+        /// The IP address to claim.
         address: IpAddr,
     },
     /// Releases a block or a single address.
@@ -88,14 +88,14 @@ pub enum AllocRequest {
         port: Option<u16>,
         /// The service's name.
         service: String,
-        /// Its network's name.
+        /// The name of the service's network.
         network: String,
     },
     /// Releases a published port.
     Unpublish {
         /// The transport protocol's number.
         protocol: u8,
-        /// The port.
+        /// The published port number.
         port: u16,
         /// The service's name.
         service: String,
@@ -105,9 +105,9 @@ pub enum AllocRequest {
 /// The result of a successful allocation operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
-    /// All of the host's address blocks and ports.
+    /// All address blocks and published ports that the requesting host holds.
     All(Vec<Grant>),
-    /// A network.
+    /// The definition of the network that was created.
     Network(NetworkDefinition),
     /// An inclusive range of addresses, which may be a single one.
     Addresses {
@@ -122,11 +122,11 @@ pub enum Grant {
     Port {
         /// The transport protocol's number.
         protocol: u8,
-        /// The port.
+        /// The published port number.
         port: u16,
         /// The service's name.
         service: String,
-        /// Its network's name.
+        /// The name of the service's network.
         #[serde(default)]
         network: String,
     },
@@ -137,13 +137,13 @@ pub enum Grant {
 /// The cluster-wide definition of a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkDefinition {
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// Its VXLAN identifier.
+    /// The network's VXLAN identifier.
     pub vni: u32,
-    /// Its subnets.
+    /// The network's subnets.
     pub subnets: Vec<IpNet>,
-    /// Its other settings, which the allocator passes on to hosts unchanged.
+    /// The network's other settings, which the allocator passes on to hosts unchanged.
     pub settings: String,
 }
 

@@ -1,4 +1,4 @@
-//! Overrides the allocations with what hosts report during a recovery.
+//! Overrides the managers' allocations with those that hosts report, when a cluster recovers from a lost quorum.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use crate::testing::{self, apply, publish};
 const MANAGER: HostId = HostId(1);
 const WORKER: HostId = HostId(2);
 
-/// A manager, a worker and the network `web`.
+/// The replicated state of a test cluster with one manager, one worker and the network `web`.
 struct Cluster {
     state: State,
     serial: u64,

@@ -24,7 +24,7 @@ use crate::state::State;
 use crate::state::members::addresses;
 use crate::{HostId, Role};
 
-/// The interval between announcements of an epoch to the members that have not followed it.
+/// How often a manager announces a cluster recovery to the members that have not adopted the new epoch.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(3);
 
 impl LocalNode {
@@ -63,7 +63,7 @@ impl LocalNode {
             );
             self.delete_raft_log().await;
             (self.credentials.epoch, self.is_dirty) = (epoch, true);
-            // A view of the new epoch may have come first.
+            // The cached roles are reset only if no cluster view from after the recovery has arrived yet.
             if self.credentials.view.revision < epoch.first_index() {
                 let view = &mut self.credentials.view;
                 view.members.entry(host).and_modify(|member| member.role = Role::Worker);
@@ -83,7 +83,7 @@ impl LocalNode {
         }
     }
 
-    /// The state after the last entry of this host's Raft log.
+    /// The replicated state that results from replaying this host's whole Raft log.
     pub(crate) async fn logged_state(&self) -> Result<State, MaintenanceError> {
         let path = self.resources.directory.join(FILE_NAME);
         let log = match self.handler.manager() {
@@ -104,7 +104,7 @@ impl LocalNode {
             RpcLink { to, addresses: Rc::clone(&addresses), client }
         };
         let manager = Manager::start(host, log, connect.clone(), SNAPSHOT_INTERVAL).await?;
-        // A recovery writes the log before the credentials.
+        // A recovery writes the Raft log before the credentials, so after a crash the log may have the newer epoch.
         self.credentials.epoch = self.credentials.epoch.max(manager.machine.state().roster.epoch);
         self.prober.trust.note_epoch(self.credentials.epoch);
         self.handler.set_manager(manager.clone(), self.credentials.epoch);
@@ -141,7 +141,7 @@ impl LocalNode {
         Ok(log)
     }
 
-    /// Keeps Raft from starting, also after a restart, when the members may be unreachable.
+    /// Records that the Raft log was rolled back, so that Raft does not start even after a restart at which no member is reachable.
     fn note_rollback(&mut self, revision: u64) -> Error {
         self.is_dirty |= self.credentials.lost_revision.replace(revision) != Some(revision);
         RpcError::Refused(rollback::EXPLANATION.to_owned()).into()
@@ -158,7 +158,7 @@ impl LocalNode {
         if let Some(manager) = self.handler.manager.take() {
             // An error means that Raft has ended already.
             let _ = manager.raft.shutdown().await;
-            // Long polls keep the log's file locked.
+            // Pending long polls still refer to the Raft log, and keep its file locked until they are closed.
             self.handler.revocation.notify_waiters();
         }
     }

@@ -1,4 +1,4 @@
-//! Keeps this host's certificate in step with the time, its role, the epoch and the CA.
+//! Renews this host's certificate before it expires, and when the host's role, the recovery epoch or the CA changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,7 +86,7 @@ impl LocalNode {
             return Ok(());
         }
         tracing::info!(authority = %self.prober.trust.authority(), "switched to the new cluster CA");
-        // The old CA may have vouched for these connections. Clients see the new CA when they return.
+        // Closes the connections that the old CA may have authenticated. Clients learn of the new CA when they reconnect.
         self.handler.revocation.notify_waiters();
         self.restart_view_polling();
         self.sync_tasks.clear();
@@ -105,7 +105,7 @@ pub(crate) fn self_signed_certificate(identity: &Identity) -> &CertificateDer<'s
     &identity.certified.cert[0]
 }
 
-/// The cluster's certificate for this host, followed by the CA's and by this host's identity.
+/// This host's TLS certificate chain: its cluster certificate, the CA's certificate and its self-signed identity certificate.
 pub(crate) fn certified(admission: &Admission, identity: &Identity) -> Result<CertifiedKey, Error> {
     let self_signed = self_signed_certificate(identity).clone();
     let chain = vec![der(&admission.certificate)?, der(&admission.authority)?, self_signed];
@@ -114,7 +114,7 @@ pub(crate) fn certified(admission: &Admission, identity: &Identity) -> Result<Ce
     Ok(certified)
 }
 
-/// Signs this host's records. Earlier releases read only the first of their two certificates.
+/// The signer of this host's records, with its cluster and identity certificates. Earlier releases read only the former.
 pub(super) fn signer(admission: &Admission, identity: &Identity) -> Result<RecordSigner, Error> {
     let chain = admission.certificate.clone() + &pem(self_signed_certificate(identity));
     Ok(RecordSigner::new(chain, &*identity.certified.key)?)

@@ -70,7 +70,7 @@ impl EventLoop {
         self.clear_stale_grants()?;
         let previous = self.member.as_ref();
         let staged = StagedEpoch::prepare(state, info.clone(), previous, &self.resources).await?;
-        // A new failure detector never declares a host dead that has not answered it once.
+        // Unreachable members are marked dead here, because a new failure detector never declares a host dead that it has not heard from.
         for host in staged.unreachable.keys() {
             self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));
         }

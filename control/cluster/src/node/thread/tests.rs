@@ -99,7 +99,7 @@ impl Host {
         self.wait_for_view(&format!("{count} members"), |view| view.members.len() == count);
     }
 
-    /// Waits until this host has exactly these endpoints of another.
+    /// Waits until this host's copy of the endpoint records of host `of` equals `expected`.
     fn wait_for_records(&mut self, of: u64, expected: &[EndpointRecord]) {
         let has_records =
             |host: &Self| host.records.get(&HostId(of)).is_some_and(|all| all == expected);
@@ -135,7 +135,7 @@ impl Host {
     }
 }
 
-/// A new test cluster with this number: a manager, and workers.
+/// Forms a test cluster of one manager and `N - 1` workers. The number `cluster` selects their loopback addresses.
 fn form_cluster<const N: usize>(cluster: u8) -> [Host; N] {
     let hosts: [Host; N] =
         std::array::from_fn(|index| Host::start(u8::try_from(index + 1).unwrap()));

@@ -25,7 +25,7 @@ use crate::rpc::{FAILOVER_DELAY, MANAGER_TIMEOUT, RpcClient};
 const PARSE_TIME_PER_BYTE: Duration = Duration::from_nanos(10);
 /// The shortest delay between a response and the next request.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest: the measured processing time includes any stall of this process.
+/// The longest delay before the next request. It is capped, because the measured processing time includes any stall of this process.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) trait SyncTransport {
@@ -43,7 +43,7 @@ impl SyncTransport for RpcClient {
 pub(super) struct SyncSession {
     /// The peer's store version that this host has in full; `None` after an interruption or a partial response.
     pub(super) known: Option<SetVersion>,
-    /// The sets whose update was rejected, with the version if a complete set was rejected.
+    /// The record sets whose update was rejected, each with the rejected version if the update was a complete set.
     pub(super) rejected: BTreeMap<Source, Option<SetVersion>>,
     processing_time: Duration,
 }
@@ -102,7 +102,7 @@ impl SyncSession {
                     tracing::debug!(?source, %error, "record set update rejected");
                     self.known = None;
                     self.rejected.insert(source, is_whole.then_some(version));
-                    // After any other error, the set's origin is not authenticated.
+                    // With any other error the set's origin is not authenticated, so the error is not attributed to that host.
                     if matches!(error, SetError::TooLarge) {
                         on_change(source.host);
                     }
@@ -141,7 +141,7 @@ pub(crate) async fn sync_from(
         let wait = Some(interval.saturating_sub(last_comparison.elapsed()));
         let request = SyncRequest { wait, ..session.sync_request(replica, host, &networks) };
         let response = tokio::select! {
-            // Keeps simulations reproducible.
+            // `biased` polls the branches in a fixed order, which keeps simulations reproducible.
             biased;
             response = transport.sync_request(&request) => response,
             _ = subscriptions.changed() => {
@@ -166,15 +166,15 @@ pub(crate) async fn sync_from(
         };
         session.apply(replica, response, on_change).await;
         for applied in holds {
-            // The sender is only ever dropped.
+            // Nothing is sent on this channel: the consumer drops the sender once it has applied the records.
             let _ = applied.await;
         }
         sleep(pause_after(session.processing_time)).await;
     }
 }
 
-/// The time until the next full comparison with one of so many peers. A host makes about one in three
-/// seconds, at random times.
+/// A random delay until the next full version comparison with a peer. It grows with the number of `peers`, so that a host
+/// makes about one comparison every three seconds in total.
 fn anti_entropy_interval(peers: usize) -> Duration {
     let factor = u32::try_from(peers / 2).unwrap_or(u32::MAX).max(1);
     let max_interval = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * factor);

@@ -97,7 +97,7 @@ fn publish(store: &ReplicaStore, records: impl IntoIterator<Item = EndpointRecor
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// It holds through a relay too, and after interrupted sessions.
+    /// Records also converge through a relay, and after interrupted sync sessions.
     #[test]
     fn incremental_sync_converges_on_the_published_records(
         steps in prop::collection::vec(((0..3_u32, 0..9_u8), any::<Option<u8>>(), 0..6_u8), 1..60),
@@ -128,7 +128,7 @@ proptest! {
     }
 }
 
-/// This includes the pruning of tombstones.
+/// The measured cost includes the pruning of tombstones.
 #[test]
 fn cost_of_a_change_is_independent_of_the_number_of_records() {
     let cost = |count: usize| {
@@ -235,7 +235,7 @@ async fn records_are_active_only_while_their_host_is_in_the_network() {
     assert_eq!(endpoints_of_first(&peer), []);
 }
 
-/// The relay has missed that the host left.
+/// The relay has not learned that the host left the network, and still has its old records.
 #[tokio::test(start_paused = true)]
 async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
     let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
@@ -349,7 +349,7 @@ async fn new_subscription_takes_effect_immediately() {
     let syncing = sync_from(FIRST, transport, &replica, subscriptions, on_records);
     let receiver = async {
         let first: RemoteRecords = received.recv().await.unwrap();
-        // The first response has not been released yet.
+        // The consumer has not finished applying the first response yet.
         subscribe.send_replace([(0, Own), (VNI, Own)].into());
         drop(first);
         received.recv().await.unwrap().records.iter().count()
@@ -361,7 +361,7 @@ async fn new_subscription_takes_effect_immediately() {
     assert_eq!(received, Ok(2));
 }
 
-/// The limit is per host, over all its networks. Each comma counts as a JSON value.
+/// The size limit is per host, over all its networks. The names consist of commas, each of which counts as the overhead of a JSON value.
 #[tokio::test(start_paused = true)]
 async fn records_per_host_are_limited_in_size() {
     let [first, receiver] = [FIRST, LAST].map(new_store);

@@ -24,7 +24,7 @@ fn volume_limits_trigger_rekeying_and_then_remove_the_sas() {
     }
 }
 
-/// Only a few old epochs can be kept for their grace period.
+/// Rekeying is rate-limited, because only a few generations of old SAs can be kept for their grace period.
 #[test]
 fn rekeying_by_volume_is_rate_limited() {
     let mut test = Fixture::with_sas();

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::testing::{Key, SaTable, WORKERS};
 
-/// Short, so that epochs change within minutes. The grace period is a quarter of it.
+/// A short rekeying interval, so that SAs are replaced within simulated minutes. The grace period is a quarter of it.
 const REKEY_INTERVAL: Duration = Duration::from_secs(20);
 /// The longest time for the control thread and the workers to apply a command.
 const MAX_APPLY_DELAY_MS: u64 = 300;
@@ -14,17 +14,17 @@ const PACKET_INTERVAL: Duration = Duration::from_millis(100);
 const FINGERPRINTS: [Fingerprint; 2] = [Fingerprint([1; 32]), Fingerprint([9; 32])];
 const RESET: Event = Event::Closed(KeyExchangeError::Broken);
 
-/// A step of a history. The `usize` is a host.
+/// One step of a generated test scenario. A `usize` is the index of a host.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     AdvanceMs(u64),
     /// One host starts to rekey, or both.
     Rekey(Option<usize>),
-    /// All connections break, with a reset if true.
+    /// All connections break. If the flag is true, the hosts get a TCP reset.
     Cut(bool),
-    /// A host loses all its state, and resets its connections if true.
+    /// A host restarts and loses all its state. If the flag is true, its connections are reset.
     Restart(usize, bool),
-    /// Each connection stays in order.
+    /// Sets the maximum network latency. Messages within one connection stay in order.
     MaxLatencyMs(u64),
     /// New connections fail for this long.
     OutageMs(u64),
@@ -39,7 +39,7 @@ struct World {
     max_latency_ms: u64,
     down_until: Duration,
     used_keys: HashSet<Key>,
-    /// The boot count at which a host installed each inbound SA.
+    /// For each inbound SA, how often its host had restarted when it installed the SA.
     installed_in_boot: HashMap<(usize, Spi, Key), u32>,
     packets: VecDeque<Packet>,
     next_packets: Duration,
@@ -334,7 +334,7 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Until then no key is reused, and no packet arrives without its SA except after a restart.
+    /// Meanwhile no key may be reused, and no packet may arrive without its SA, except after a restart.
     #[test]
     fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in history()) {
         let mut world = World::new(seed);

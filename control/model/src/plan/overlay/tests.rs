@@ -45,12 +45,12 @@ fn without_remote() -> &'static str {
     BASE.split_once("[[remote]]").unwrap().0
 }
 
-/// Plans a file over another state of the underlay's device.
+/// Plans the configuration `text` with `link` as the state of the underlay's device.
 fn plan_over(old: &Inventory, text: &str, link: &Link) -> Result<Inventory, Vec<PlanError>> {
     old.plan_over(&desired(text, &[]), link, Duration::ZERO).map(|plan| plan.next)
 }
 
-/// A device with this MTU; with 0, a missing one.
+/// An underlay device with this MTU, or a missing device if `mtu` is 0.
 fn link_with_mtu(mtu: u16) -> Link {
     Link { mtu: Mtu::new(mtu), ..link() }
 }
@@ -189,7 +189,7 @@ fn overlay_mtu_is_derived_from_the_underlay_mtu() {
     let encrypted = without_remote().replace("subnets", "encrypted = true\nsubnets");
     assert!(web_mtu(&plan(&cleartext, &encrypted).next) < web_mtu(&cleartext));
 
-    // IPv6 inside needs 1280.
+    // An overlay with an IPv6 subnet needs an MTU of at least 1280.
     let ipv6_subnet = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
     let plan_with_mtu = |mtu| plan_over(&Inventory::default(), &ipv6_subnet, &link_with_mtu(mtu));
     assert!(plan_with_mtu(1330).is_ok());
@@ -236,7 +236,7 @@ fn link_state_is_recorded_only_by_a_successful_plan() {
     assert_eq!(plan_with(BASE).unwrap().link(), &smaller_mtu);
 }
 
-/// A missing address is waited for, and a removed one is expected to return.
+/// The underlay waits for a first address, and keeps a removed address until the device gets another.
 #[test]
 fn underlay_address_changes_only_when_a_replacement_is_assigned() {
     let mut inventory = Inventory::default();

@@ -36,7 +36,7 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     client.write_tls(&mut hello).unwrap();
     let is_answered = || {
         let (mut stream, mut kind) = (connect(1, to), [0]);
-        // The type of a handshake's records (RFC 8446, 5.1).
+        // The TLS content type of handshake records (RFC 8446, 5.1).
         stream.write_all(&hello).is_ok() && stream.read_exact(&mut kind).is_ok() && kind == [22]
     };
     let (started, has_joined) = (Instant::now(), AtomicBool::new(false));
@@ -77,7 +77,7 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     };
     let streams: Vec<_> = (0..4 * MAX_UNAUTHENTICATED + 1).map(start_client).collect();
     second.join(16, first.token(Role::Worker), &first).unwrap();
-    // The manager accepted all of them before the joining host's connection.
+    // The manager has accepted all flooding connections before that of the joining host, so the excess ones are closed by now.
     let is_kept = |mut stream: &TcpStream| {
         let result = stream.read_to_end(&mut Vec::new());
         result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)

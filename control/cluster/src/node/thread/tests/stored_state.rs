@@ -48,7 +48,7 @@ fn a_manager_resumes_its_committed_state_but_not_its_leadership() {
     });
 }
 
-/// The worker's own clock at the time of joining does not matter.
+/// Renewal depends on the issue time in the certificate, not on the worker's clock when it joined.
 #[test]
 fn certificate_is_renewed_after_half_its_lifetime() {
     let [mut manager, worker] = form_cluster(21);
