@@ -41,7 +41,7 @@ impl Listener {
 }
 
 /// A row of a socket table: the socket, and whether it is a listener.
-type Row = (Listener, bool);
+type SocketRow = (Listener, bool);
 
 /// A snapshot of the listeners in the calling thread's network namespace.
 pub fn listeners() -> Vec<Listener> {
@@ -63,7 +63,7 @@ pub fn ports() -> BTreeSet<(u8, u16)> {
 /// The process that listens on a port, as in `nginx (pid 67)`; `None` if there is none or it is not
 /// visible.
 pub fn owner(protocol: u8, port: u16) -> Option<String> {
-    let is_match = |(socket, is_listening): &Row| {
+    let is_match = |(socket, is_listening): &SocketRow| {
         (socket.protocol, socket.address.port()) == (protocol, port)
             && (protocol != protocol::TCP || *is_listening)
     };
@@ -101,17 +101,17 @@ pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
     Some(format!("{program} uses port {port}"))
 }
 
-fn sockets() -> impl Iterator<Item = Row> {
+fn sockets() -> impl Iterator<Item = SocketRow> {
     SOCKET_TABLES.into_iter().flat_map(read_table)
 }
 
-fn read_table((table, protocol): (&str, u8)) -> Vec<Row> {
+fn read_table((table, protocol): (&str, u8)) -> Vec<SocketRow> {
     let text = fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default();
     text.lines().filter_map(|line| parse_row(line, protocol)).collect()
 }
 
 /// Parses a row such as `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345`.
-fn parse_row(line: &str, protocol: u8) -> Option<Row> {
+fn parse_row(line: &str, protocol: u8) -> Option<SocketRow> {
     let mut columns = line.split_ascii_whitespace();
     let (address, port) = columns.nth(1)?.rsplit_once(':')?;
     let address = SocketAddr::new(parse_address(address)?, u16::from_str_radix(port, 16).ok()?);
@@ -122,13 +122,16 @@ fn parse_row(line: &str, protocol: u8) -> Option<Row> {
 
 /// Parses an address that the kernel has printed as 32-bit words in host byte order.
 fn parse_address(hex: &str) -> Option<IpAddr> {
-    let word = |index: usize| {
+    let parse_word = |index: usize| {
         u32::from_str_radix(hex.get(index * 8..index * 8 + 8)?, 16).ok().map(u32::to_ne_bytes)
     };
     if hex.len() == 8 {
-        return word(0).map(IpAddr::from);
+        return parse_word(0).map(IpAddr::from);
     }
-    let octets: [u8; 16] = [word(0)?, word(1)?, word(2)?, word(3)?].concat().try_into().ok()?;
+    let octets: [u8; 16] = [parse_word(0)?, parse_word(1)?, parse_word(2)?, parse_word(3)?]
+        .concat()
+        .try_into()
+        .ok()?;
     Some(IpAddr::from(octets).to_canonical())
 }
 
@@ -139,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listeners_have_their_addresses_and_exclude_connected_sockets() {
+    fn listening_sockets_are_listed_with_their_addresses_but_connected_ones_are_not() {
         let tcp = TcpListener::bind("127.0.0.67:0").unwrap();
         let udp = UdpSocket::bind("[::1]:0").unwrap();
         let connected = UdpSocket::bind("[::1]:0").unwrap();

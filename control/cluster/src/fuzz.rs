@@ -61,7 +61,7 @@ pub fn hear(mut script: &[u8]) {
         assert_eq!(cipher.open(&mut message.to_vec()), None, "the input is not authenticated");
         let _ = detector.receive(message, now);
         detector.handle_timeout(now);
-        assert!(detector.due() > now);
+        assert!(detector.next_deadline() > now);
         let sent = detector.take_outgoing();
         assert!(sent.len() <= MAX_MESSAGES, "{} messages", sent.len());
         for (to, message) in sent {
@@ -114,7 +114,7 @@ pub fn serve(script: &str) {
         // Any member can sign arbitrary records of its own, so the record decoder must handle any input.
         if let Some((item, text)) = parse::<Item>(line).zip(parse::<Box<RawValue>>(line)) {
             let mut records = Records::default();
-            records.read(&item.key(), item.vni(), Some(&text));
+            records.decode_into(&item.key(), item.vni(), Some(&text));
             assert_eq!(records.changes(&Records::default()).count(), 1);
             if let Item::Service(service) = item {
                 let _ = config::Service::from_other(service.body);

@@ -216,7 +216,7 @@ impl Records {
 
     /// Decodes and stores the record under a key, or removes it. A record of an unknown kind, or with
     /// another key or VNI, is dropped.
-    pub(crate) fn read(&mut self, key: &str, vni: u32, text: Option<&RawValue>) {
+    pub(crate) fn decode_into(&mut self, key: &str, vni: u32, text: Option<&RawValue>) {
         let item = text.and_then(|text| serde_json::from_str::<Item>(text.get()).ok());
         match item.filter(|item| item.vni() == vni && item.key() == key) {
             Some(item) => self.put(item),
@@ -294,7 +294,7 @@ mod tests {
             ("zone/x", r#"{"zone":{"vni":5000}}"#.to_owned()),
             ("endpoint/e", "7".to_owned()),
         ] {
-            records.read(key, 5000, Some(&RawValue::from_string(text).unwrap()));
+            records.decode_into(key, 5000, Some(&RawValue::from_string(text).unwrap()));
         }
         assert!(records.iter().map(Item::key).eq(["endpoint/a"]));
     }

@@ -27,7 +27,7 @@ use network_members::NetworkMembers;
 
 const MAX_OPERATIONS_PER_REQUEST: usize = 64;
 /// The `host` of a request that the leader makes itself. No member has this ID.
-const LEADER: HostId = HostId(0);
+const LEADER_PSEUDO_ID: HostId = HostId(0);
 
 /// An entry of the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,9 +141,14 @@ struct LastReply {
 
 impl Request {
     /// The request by which the leader associates a newly joined host with the Docker swarm node named in its join token.
-    pub(crate) fn bind_admitted(host: HostId, node: SwarmObject) -> Self {
+    pub(crate) fn bind_swarm_node(host: HostId, node: SwarmObject) -> Self {
         let asks = vec![CatalogChange::BindNode { host, node }.to_request()];
-        Self { host: LEADER, session: Session { generation: 0, start: 0 }, serial: 0, asks }
+        Self {
+            host: LEADER_PSEUDO_ID,
+            session: Session { generation: 0, start: 0 },
+            serial: 0,
+            asks,
+        }
     }
 
     /// How many of the first operations fit into one request, which may have only one
@@ -170,8 +175,8 @@ impl State {
         let now = self.clock.advance(time);
         self.roster.note_command(version::required_version(&operation));
         match operation {
-            RaftOperation::Serve(request) => self.serve(request, now),
-            RaftOperation::Change(change) => Reply::Changed(self.change(change, now)),
+            RaftOperation::Serve(request) => self.apply_request(request, now),
+            RaftOperation::Change(change) => Reply::Changed(self.apply_change(change, now)),
             #[cfg(feature = "next")]
             RaftOperation::Renew(secret) => {
                 self.apply(Command { time, wish: RaftOperation::Turn { secret, is_wished: true } })
@@ -194,7 +199,7 @@ impl State {
     /// The networks and the entries of the catalog, sorted by name.
     pub(crate) fn definitions(&self) -> Vec<NetworkDefinition> {
         let mut definitions: Vec<_> =
-            self.catalog.envelopes().chain(self.allocations.networks()).collect();
+            self.catalog.pseudo_networks().chain(self.allocations.networks()).collect();
         definitions.sort_by(|a, b| a.name.cmp(&b.name));
         definitions
     }
@@ -202,8 +207,8 @@ impl State {
     /// The members that are bound to a swarm node, with their addresses.
     pub(crate) fn members_of(&self, node: &SwarmObject) -> Vec<(HostId, SocketAddr)> {
         let members = self.roster.members().iter();
-        let bound = members.filter(|(host, _)| self.catalog.is_bound(**host, node));
-        bound.map(|(host, member)| (*host, member.address)).collect()
+        let bound_members = members.filter(|(host, _)| self.catalog.is_on_swarm_node(**host, node));
+        bound_members.map(|(host, member)| (*host, member.address)).collect()
     }
 
     /// The gossip keys.
@@ -217,12 +222,12 @@ impl State {
         self.keyring.is_due(clock.advance(time))
     }
 
-    fn change(&mut self, change: Change, now: Duration) -> Result<HostId, MembershipError> {
+    fn apply_change(&mut self, change: Change, now: Duration) -> Result<HostId, MembershipError> {
         let is_removal = matches!(change, Change::Dismiss(_));
         let pools = if let Change::Configure(pools) = &change { Some(pools.clone()) } else { None };
         let host = self.roster.apply(change)?;
         if is_removal {
-            self.release(host, now);
+            self.release_host(host, now);
         }
         if let Some(pools) = pools {
             let settings = self.allocations.settings().clone();
@@ -232,7 +237,7 @@ impl State {
         Ok(host)
     }
 
-    fn release(&mut self, host: HostId, now: Duration) {
+    fn release_host(&mut self, host: HostId, now: Duration) {
         self.allocations.forget(host, now);
         self.presence.forget(host);
         self.catalog.forget_host(host);
@@ -242,11 +247,11 @@ impl State {
     }
 
     /// Applies a request, unless it is a duplicate or stale.
-    fn serve(&mut self, request: Request, now: Duration) -> Reply {
+    fn apply_request(&mut self, request: Request, now: Duration) -> Reply {
         let Request { host, session, serial, asks } = request;
-        if host == LEADER
+        if host == LEADER_PSEUDO_ID
             && let Some(binding @ CatalogChange::BindNode { .. }) =
-                asks.first().and_then(CatalogChange::of)
+                asks.first().and_then(CatalogChange::from_request)
         {
             self.revision += 1;
             let answer = self.change_catalog(host, binding, now).map(|()| Grant::Done);
@@ -254,7 +259,7 @@ impl State {
         }
         if let Some(last) = self.last_replies.get(&host) {
             let generation = last.session.generation;
-            let is_next = if last.session == session {
+            let is_new_request = if last.session == session {
                 if last.serial == serial {
                     return Reply::Done { serial, answers: last.answers.clone() };
                 }
@@ -262,7 +267,7 @@ impl State {
             } else {
                 generation < session.generation
             };
-            if !is_next {
+            if !is_new_request {
                 return Reply::Late { generation };
             }
         }
@@ -285,7 +290,7 @@ impl State {
         underlay: &[IpAddr],
         now: Duration,
     ) -> Result<Grant, AllocError> {
-        if let Some(change) = CatalogChange::of(&op) {
+        if let Some(change) = CatalogChange::from_request(&op) {
             return self.change_catalog(host, change, now).map(|()| Grant::Done);
         }
         match &op {
@@ -313,7 +318,8 @@ impl State {
         let role = |host| self.roster.members().get(&host).map(|member| member.role);
         // Only managers may associate a member with a Docker swarm node, because that node's role determines the member's role.
         if let CatalogChange::BindNode { host, .. } = change
-            && (caller != LEADER && role(caller) != Some(Role::Manager) || role(host).is_none())
+            && (caller != LEADER_PSEUDO_ID && role(caller) != Some(Role::Manager)
+                || role(host).is_none())
         {
             return Err(AllocError::NotHeld);
         }
@@ -349,13 +355,13 @@ mod tests {
     }
 
     #[test]
-    fn removed_member_gets_no_grants() {
+    fn removed_member_gets_no_new_allocations() {
         let mut state = State::default();
         for number in [1, 2] {
             let admit = Change::Admit(member(number, Role::Manager));
-            state.change(admit, Duration::ZERO).unwrap();
+            state.apply_change(admit, Duration::ZERO).unwrap();
         }
-        state.change(Change::Dismiss(HostId(1)), Duration::ZERO).unwrap();
+        state.apply_change(Change::Dismiss(HostId(1)), Duration::ZERO).unwrap();
         let reply = state.apply(request((1, 1), 1));
         assert_eq!(reply, Reply::Done { serial: 1, answers: vec![Err(AllocError::NotHeld)] });
         assert!(state.allocations.publishing().is_empty());
@@ -402,10 +408,10 @@ mod tests {
         };
         assert_eq!([1, 2, 700].map(|minutes| rotate(&mut state, minutes)), [true, false, false]);
         for member in [member(1, Role::Manager), member(2, Role::Worker)] {
-            state.change(Change::Admit(member), Duration::ZERO).unwrap();
+            state.apply_change(Change::Admit(member), Duration::ZERO).unwrap();
         }
         assert!(!rotate(&mut state, 701));
-        state.change(Change::Dismiss(HostId(2)), Duration::ZERO).unwrap();
+        state.apply_change(Change::Dismiss(HostId(2)), Duration::ZERO).unwrap();
         assert!(rotate(&mut state, 702), "the removed host knows the keys");
     }
 }

@@ -33,7 +33,7 @@ use super::state::network_members::NetworkMembers;
 use super::testing::{AUTHORITY, record};
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Size {
+struct Scenario {
     hosts: u64,
     networks: u32,
     networks_per_host: usize,
@@ -48,7 +48,7 @@ struct Size {
     idle_time: Duration,
 }
 
-const SMALL: Size = Size {
+const SMALL_SCENARIO: Scenario = Scenario {
     hosts: 12,
     networks: 6,
     networks_per_host: 3,
@@ -61,7 +61,7 @@ const SMALL: Size = Size {
     time: Duration::from_secs(10),
 };
 /// Small enough to run thousands of seeds.
-const BRIEF: Size = Size {
+const BRIEF_SCENARIO: Scenario = Scenario {
     networks: 4,
     networks_per_host: 1,
     relay_threshold: 2,
@@ -70,17 +70,17 @@ const BRIEF: Size = Size {
     network_change_percent: 20,
     time: Duration::from_secs(1),
     idle_time: Duration::ZERO,
-    ..SMALL
+    ..SMALL_SCENARIO
 };
-const RELAYED: Size =
-    Size { hosts: 40, relay_threshold: 8, networks: 3, networks_per_host: 2, ..SMALL };
-const FULL: Size = Size {
+const RELAYED_SCENARIO: Scenario =
+    Scenario { hosts: 40, relay_threshold: 8, networks: 3, networks_per_host: 2, ..SMALL_SCENARIO };
+const FULL_SCENARIO: Scenario = Scenario {
     hosts: 1_000,
     networks: 200,
     networks_per_host: 5,
     endpoints: 100_000,
     changes_per_second: 500,
-    ..SMALL
+    ..SMALL_SCENARIO
 };
 
 /// The share of requests that fail, and of responses that are replayed or forged, per thousand.
@@ -105,7 +105,7 @@ struct World {
     bytes_sent: Cell<usize>,
     faults_per_thousand: Cell<u32>,
     last_boot_epoch: Cell<u64>,
-    size: Size,
+    scenario: Scenario,
 }
 
 #[derive(Default)]
@@ -143,7 +143,7 @@ struct Daemon {
     replica: Rc<ReplicaStore>,
     local_records: Rc<LocalRecordsWatch>,
     sync_tasks: SyncTasks,
-    _consumer: JoinSet<()>,
+    _event_task: JoinSet<()>,
     /// Ends the pending long polls when the daemon stops.
     end: Rc<Notify>,
 }
@@ -212,10 +212,15 @@ fn encoded_len(message: &impl Serialize) -> usize {
 }
 
 impl World {
-    fn new(size: Size) -> Self {
-        let host = || RefCell::new(Host { networks: random_networks(size), ..Host::default() });
-        let hosts = (1..=size.hosts).map(|id| (HostId(id), host())).collect();
-        Self { hosts, faults_per_thousand: Cell::new(FAULTS_PER_THOUSAND), size, ..Self::default() }
+    fn new(scenario: Scenario) -> Self {
+        let host = || RefCell::new(Host { networks: random_networks(scenario), ..Host::default() });
+        let hosts = (1..=scenario.hosts).map(|id| (HostId(id), host())).collect();
+        Self {
+            hosts,
+            faults_per_thousand: Cell::new(FAULTS_PER_THOUSAND),
+            scenario,
+            ..Self::default()
+        }
     }
 
     fn start(self: &Rc<Self>, host: HostId) {
@@ -239,7 +244,7 @@ impl World {
             }
         });
         let end = Rc::default();
-        let daemon = Daemon { replica, local_records, sync_tasks, _consumer: consumer, end };
+        let daemon = Daemon { replica, local_records, sync_tasks, _event_task: consumer, end };
         self.daemons.borrow_mut().insert(host, daemon);
         self.publish(host);
         self.report_networks(host);
@@ -275,7 +280,7 @@ impl World {
         let Some(Daemon { replica, sync_tasks, .. }) = daemons.get_mut(&host) else { return };
         let changed_hosts = replica.set_peers(Some(peers.clone()), members.stays(host));
         let sources =
-            sources(host, &peers, &BTreeSet::new(), self.size.relay_threshold).into_iter();
+            sources(host, &peers, &BTreeSet::new(), self.scenario.relay_threshold).into_iter();
         let sources = sources.map(|(host, scopes)| (host, (SocketAddr::from(([0; 4], 0)), scopes)));
         let connect = |to, _| {
             Ok::<_, ()>(SimulatedTransport { local: host, to, world: Rc::clone(self), last: None })
@@ -308,10 +313,11 @@ impl World {
     }
 
     async fn run_changes(self: &Rc<Self>, time: Duration) {
-        let (started, size) = (Instant::now(), self.size);
+        let (started, scenario) = (Instant::now(), self.scenario);
         while started.elapsed() < time {
-            sleep(Duration::from_secs(1) / u32::try_from(size.changes_per_second).unwrap()).await;
-            if Random.gen_range(0..100) < size.network_change_percent {
+            sleep(Duration::from_secs(1) / u32::try_from(scenario.changes_per_second).unwrap())
+                .await;
+            if Random.gen_range(0..100) < scenario.network_change_percent {
                 self.change_networks()
             } else {
                 self.change()
@@ -321,7 +327,7 @@ impl World {
 
     /// Adds, changes or removes an endpoint of a random host.
     fn change(self: &Rc<Self>) {
-        let host = HostId(Random.gen_range(1..=self.size.hosts));
+        let host = HostId(Random.gen_range(1..=self.scenario.hosts));
         let mut state = self.hosts[&host].borrow_mut();
         match (Random.gen_range(0..3), state.endpoints.keys().choose(&mut Random).cloned()) {
             (0, Some(key)) => _ = state.endpoints.remove(&key),
@@ -337,8 +343,9 @@ impl World {
 
     /// Moves a random host to other networks, and sometimes restarts it.
     fn change_networks(self: &Rc<Self>) {
-        let host = HostId(Random.gen_range(1..=self.size.hosts));
-        let (networks, mut state) = (random_networks(self.size), self.hosts[&host].borrow_mut());
+        let host = HostId(Random.gen_range(1..=self.scenario.hosts));
+        let (networks, mut state) =
+            (random_networks(self.scenario), self.hosts[&host].borrow_mut());
         state.endpoints.retain(|(vni, _), _| networks.contains(vni));
         (state.networks, state.networks_changed_at) = (networks, Some(Instant::now()));
         state.seen_removed.clear();
@@ -376,17 +383,20 @@ fn added_endpoints<'r>(
     })
 }
 
-fn random_networks(size: Size) -> BTreeSet<u32> {
-    (0..size.networks).choose_multiple(&mut Random, size.networks_per_host).into_iter().collect()
+fn random_networks(scenario: Scenario) -> BTreeSet<u32> {
+    (0..scenario.networks)
+        .choose_multiple(&mut Random, scenario.networks_per_host)
+        .into_iter()
+        .collect()
 }
 
 /// Runs one simulation. Returns the 99th percentile of the propagation delay, and the bytes per second
 /// that a host sent.
-fn simulate(seed: u64, size: Size) -> (Duration, usize) {
+fn simulate(seed: u64, scenario: Scenario) -> (Duration, usize) {
     run_seeded(seed, async {
-        let world = Rc::new(World::new(size));
+        let world = Rc::new(World::new(scenario));
         let hosts: Vec<_> = world.hosts.keys().copied().collect();
-        for (number, host) in (0..size.endpoints).zip(world.hosts.values().cycle()) {
+        for (number, host) in (0..scenario.endpoints).zip(world.hosts.values().cycle()) {
             host.borrow_mut().add_endpoint(number);
         }
         hosts.iter().for_each(|host| world.start(*host));
@@ -395,41 +405,41 @@ fn simulate(seed: u64, size: Size) -> (Duration, usize) {
         world.delays.take();
         world.bytes_sent.set(0);
         let started = Instant::now();
-        world.run_changes(size.time).await;
+        world.run_changes(scenario.time).await;
         world.faults_per_thousand.set(0);
         sleep(SETTLE_TIME).await;
         let seconds = usize::try_from(started.elapsed().as_secs()).unwrap();
-        let sent = world.bytes_sent.get() / hosts.len() / seconds;
+        let bytes_per_second = world.bytes_sent.get() / hosts.len() / seconds;
         world.check();
         let mut delays = world.delays.take();
         delays.sort_unstable();
         world.partitioned.borrow_mut().extend(hosts.iter().filter(|_| Random.gen_range(0..3) == 0));
-        world.run_changes(size.time / 3).await;
+        world.run_changes(scenario.time / 3).await;
         world.partitioned.take();
         sleep(SETTLE_TIME).await;
         world.check();
-        sleep(size.idle_time).await;
+        sleep(scenario.idle_time).await;
         (0..10).for_each(|_| world.change());
         world.change_networks();
         sleep(SETTLE_TIME).await;
         world.check();
-        (delays.get(delays.len() * 99 / 100).copied().unwrap_or_default(), sent)
+        (delays.get(delays.len() * 99 / 100).copied().unwrap_or_default(), bytes_per_second)
     })
 }
 
 #[test]
 fn hosts_converge_on_the_records_of_their_networks() {
-    for (size, seeds) in [(SMALL, seeds(6)), (RELAYED, seeds(2))] {
-        let results: Vec<_> = seeds.clone().map(|seed| simulate(seed, size)).collect();
+    for (scenario, seeds) in [(SMALL_SCENARIO, seeds(6)), (RELAYED_SCENARIO, seeds(2))] {
+        let results: Vec<_> = seeds.clone().map(|seed| simulate(seed, scenario)).collect();
         let (slowest, sent) = results.iter().copied().max().unwrap();
         println!(
             "figure: {} hosts: 99 % of changes arrive within {slowest:.0?}; a host sends {sent} B/s",
-            size.hosts
+            scenario.hosts
         );
         assert!(slowest < Duration::from_secs(1), "{slowest:?}");
-        if size.hosts == SMALL.hosts {
+        if scenario.hosts == SMALL_SCENARIO.hosts {
             // Signatures are random and vary in length, so only the delays are compared.
-            assert_eq!(results[0].0, simulate(seeds.start, size).0, "a seed is reproducible");
+            assert_eq!(results[0].0, simulate(seeds.start, scenario).0, "a seed is reproducible");
         }
     }
 }
@@ -438,7 +448,7 @@ fn hosts_converge_on_the_records_of_their_networks() {
 fn removed_endpoints_never_reappear_under_faults() {
     let (seeds, active_runs) = (seeds(50), AtomicUsize::new(0));
     for_each_seed(&seeds, |seed| {
-        let is_active = simulate(seed, BRIEF).0 > Duration::ZERO;
+        let is_active = simulate(seed, BRIEF_SCENARIO).0 > Duration::ZERO;
         active_runs.fetch_add(is_active.into(), Ordering::Relaxed);
     });
     println!("figure: {} histories of records", seeds.clone().count());
@@ -447,14 +457,20 @@ fn removed_endpoints_never_reappear_under_faults() {
 
 #[test]
 fn sync_traffic_per_host_is_independent_of_cluster_size() {
-    let Size { hosts, networks, endpoints, changes_per_second, .. } = SMALL;
+    let Scenario { hosts, networks, endpoints, changes_per_second, .. } = SMALL_SCENARIO;
     let (hosts, networks, endpoints, changes_per_second) =
         (4 * hosts, 4 * networks, 4 * endpoints, 4 * changes_per_second);
     // The larger cluster has the same number of hosts and changes per network, and of networks per host.
-    let larger =
-        Size { hosts, networks, endpoints, changes_per_second, time: SMALL.time / 2, ..SMALL };
-    let [small, large] =
-        [Size { time: larger.time, ..SMALL }, larger].map(|size| simulate(67, size).1);
+    let larger = Scenario {
+        hosts,
+        networks,
+        endpoints,
+        changes_per_second,
+        time: SMALL_SCENARIO.time / 2,
+        ..SMALL_SCENARIO
+    };
+    let [small, large] = [Scenario { time: larger.time, ..SMALL_SCENARIO }, larger]
+        .map(|scenario| simulate(67, scenario).1);
     println!("figure: a host sends {small} B/s, and {large} in four times the cluster");
     assert!(large < small * 2, "{large} of {small}");
 }
@@ -462,9 +478,9 @@ fn sync_traffic_per_host_is_independent_of_cluster_size() {
 #[test]
 #[ignore = "it takes minutes, and gigabytes"]
 fn records_converge_among_a_thousand_hosts() {
-    let (delay, sent) = simulate(67, FULL);
+    let (delay, sent) = simulate(67, FULL_SCENARIO);
     println!(
-        "figure: {FULL:?}: 99 % of changes arrive within {delay:.0?}; a host sends {sent} B/s"
+        "figure: {FULL_SCENARIO:?}: 99 % of changes arrive within {delay:.0?}; a host sends {sent} B/s"
     );
     assert!(delay < Duration::from_secs(1) && sent < 12_000, "{delay:?}, {sent} B/s");
 }

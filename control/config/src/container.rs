@@ -7,13 +7,13 @@ use crate::document::values::{MAX_NAME_LEN, is_name};
 
 /// The prefix of the names of Podman's endpoints.
 pub const PODMAN_PREFIX: &str = "podman-";
-const PREFIXES: [&str; 3] = ["cni-", "docker-", PODMAN_PREFIX];
+const PLUGIN_PREFIXES: [&str; 3] = ["cni-", "docker-", PODMAN_PREFIX];
 /// A generated name ends in at least this many hexadecimal digits.
 const ID_LEN: usize = 12;
 /// The suffix of a Kubernetes pod's DNS alias, which keeps the alias from shadowing a public domain.
 const POD_SUFFIX: &str = ".pod";
 /// How many characters at the end of a pod's name survive truncation, because they distinguish replicas.
-const POD_TAIL_LEN: usize = 8;
+const POD_NAME_KEPT_SUFFIX_LEN: usize = 8;
 /// Marks the alias of a label. No host name has an underscore.
 const LABEL_SUFFIX: &str = "._label";
 
@@ -39,10 +39,11 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
     let mut alias = format!("{name}.{namespace}{POD_SUFFIX}");
     if alias.len() > MAX_NAME_LEN {
         let namespace = namespace.get(..MAX_NAME_LEN / 2).unwrap_or(namespace);
-        let (head, tail) = name.split_at_checked(name.len().saturating_sub(POD_TAIL_LEN))?;
-        let end = format!("{tail}.{namespace}{POD_SUFFIX}");
-        let head = head.get(..MAX_NAME_LEN.checked_sub(end.len())?).unwrap_or(head);
-        alias = format!("{head}{end}");
+        let (head, tail) =
+            name.split_at_checked(name.len().saturating_sub(POD_NAME_KEPT_SUFFIX_LEN))?;
+        let kept_suffix = format!("{tail}.{namespace}{POD_SUFFIX}");
+        let head = head.get(..MAX_NAME_LEN.checked_sub(kept_suffix.len())?).unwrap_or(head);
+        alias = format!("{head}{kept_suffix}");
     }
     Some(alias).filter(|alias| is_name(alias))
 }
@@ -51,7 +52,7 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
 /// named the endpoint.
 pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
     let id = endpoint.rsplit('-').next()?;
-    let is_generated = PREFIXES.iter().any(|prefix| endpoint.starts_with(prefix))
+    let is_generated = PLUGIN_PREFIXES.iter().any(|prefix| endpoint.starts_with(prefix))
         && id.len() >= ID_LEN
         && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     let alias = aliases.first().filter(|alias| is_generated && !is_label(alias))?;
@@ -78,13 +79,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_keeps_its_namespace_and_both_ends_of_its_name() {
+    fn truncated_pod_alias_keeps_the_namespace_and_both_ends_of_the_pod_name() {
         let pod_name =
             |namespace, pod| name("cni-a-0123456789abcdef", &[pod_alias(namespace, pod)?]);
         assert_eq!(pod_name("shop", "web.v2-0").unwrap(), "shop/web.v2-0");
-        let long = "kube-prometheus-stack-kube-state-metrics-7b6f9c8d4f-x2x9z";
+        let long_name = "kube-prometheus-stack-kube-state-metrics-7b6f9c8d4f-x2x9z";
         let expected = "monitoring/kube-prometheus-stack-kube-state-metrics4f-x2x9z";
-        assert_eq!(pod_name("monitoring", long).unwrap(), expected);
+        assert_eq!(pod_name("monitoring", long_name).unwrap(), expected);
         let namespace = "n".repeat(63);
         assert_eq!(pod_name(&namespace, "db").unwrap(), format!("{}/db", &namespace[..31]));
         assert_eq!(pod_name("shop", &"é".repeat(67)), None);

@@ -26,7 +26,7 @@ use crate::{
 /// Maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 16 << 20;
 /// Syntax errors are collected only within this many bytes after the first error, which bounds the parsing time.
-const ERROR_WINDOW: usize = 64 << 10;
+const SYNTAX_ERROR_WINDOW: usize = 64 << 10;
 /// How long a file must have been unmodified before its content is used.
 const SETTLE_TIME: Duration = Duration::from_millis(20);
 /// How many times a file that keeps changing is read.
@@ -170,7 +170,7 @@ pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Resu
     })
 }
 
-/// Parses the document, or returns its syntax errors up to `ERROR_WINDOW` bytes after the first.
+/// Parses the document, or returns its syntax errors up to `SYNTAX_ERROR_WINDOW` bytes after the first.
 /// The parser's cost grows with the number of errors and with the length of the text.
 fn parse_toml(text: &str) -> Result<Spanned<DeTable<'_>>, Vec<toml::de::Error>> {
     let errors_until = |end: usize| {
@@ -183,14 +183,15 @@ fn parse_toml(text: &str) -> Result<Spanned<DeTable<'_>>, Vec<toml::de::Error>> 
         errors.retain(|error| start.len() == text.len() || is_before_cut(error));
         errors
     };
-    if text.len() > ERROR_WINDOW {
-        let errors = errors_until(ERROR_WINDOW);
+    if text.len() > SYNTAX_ERROR_WINDOW {
+        let errors = errors_until(SYNTAX_ERROR_WINDOW);
         if errors.len() >= MAX_PROBLEMS {
             return Err(errors);
         }
     }
     DeTable::parse(text).map_err(|first_error| {
-        let errors = errors_until(first_error.span().map_or(0, |span| span.end) + ERROR_WINDOW);
+        let errors =
+            errors_until(first_error.span().map_or(0, |span| span.end) + SYNTAX_ERROR_WINDOW);
         if errors.is_empty() { vec![first_error] } else { errors }
     })
 }

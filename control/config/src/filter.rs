@@ -16,32 +16,16 @@ use thiserror::Error;
 
 /// An error in a packet filter.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum FilterError {
-    /// An unknown condition keyword.
     #[error("unknown filter condition `{0}`: expected {CONDITIONS}")]
     Unknown(String),
-    /// A condition without its value.
     #[error("`{word}` needs a value: expected {expected}")]
-    Missing {
-        /// The condition.
-        word: String,
-        /// The expected kind of value.
-        expected: &'static str,
-    },
-    /// A condition with an invalid value.
+    Missing { word: String, expected: &'static str },
     #[error("`{word} {found}`: expected {expected}")]
-    Value {
-        /// The condition.
-        word: String,
-        /// The value.
-        found: String,
-        /// The expected kind of value.
-        expected: &'static str,
-    },
-    /// A port that does not exist.
+    Value { word: String, found: String, expected: &'static str },
     #[error("there is no port `{0}`: `heddle show ports` lists them")]
     NoPort(String),
-    /// A condition that repeats or contradicts an earlier one.
     #[error("`{0}` conflicts with an earlier condition: all conditions must match")]
     Contradiction(String),
 }
@@ -91,13 +75,13 @@ pub fn parse_filter<S: AsRef<str>>(
             "icmp6" => filter.protocol.replace(protocol::ICMPV6).is_some(),
             _ => return Err(FilterError::Unknown(word.to_owned())),
         };
-        let is_impossible = matches!(
+        let is_contradictory = matches!(
             (filter.kind, filter.protocol),
             (Some(Kind::Arp), Some(_))
                 | (Some(Kind::Ipv4), Some(protocol::ICMPV6))
                 | (Some(Kind::Ipv6), Some(protocol::ICMP))
         );
-        if is_repeated || is_impossible {
+        if is_repeated || is_contradictory {
             return Err(FilterError::Contradiction(word.to_owned()));
         }
     }
@@ -144,21 +128,21 @@ mod tests {
 
     #[test]
     fn parses_each_condition() {
-        let any = Filter::default();
+        let match_all = Filter::default();
         for (text, filter) in [
-            ("", any),
-            ("port web-1", Filter { port: Some(WEB_1), ..any }),
+            ("", match_all),
+            ("port web-1", Filter { port: Some(WEB_1), ..match_all }),
             (
                 "mac 02:42:0a:00:09:41",
-                Filter { mac: Some(MacAddr([2, 0x42, 10, 0, 9, 65])), ..any },
+                Filter { mac: Some(MacAddr([2, 0x42, 10, 0, 9, 65])), ..match_all },
             ),
-            ("host 10.0.9.65", Filter { host: Some([10, 0, 9, 65].into()), ..any }),
-            ("host fd00::1", Filter { host: Some("fd00::1".parse().unwrap()), ..any }),
-            ("arp", Filter { kind: Some(Kind::Arp), ..any }),
-            ("ip and udp", Filter { kind: Some(Kind::Ipv4), protocol: Some(17), ..any }),
-            ("tcp l4 port 443", Filter { protocol: Some(6), l4_port: Some(443), ..any }),
-            ("icmp6 ip6", Filter { kind: Some(Kind::Ipv6), protocol: Some(58), ..any }),
-            ("icmp", Filter { protocol: Some(1), ..any }),
+            ("host 10.0.9.65", Filter { host: Some([10, 0, 9, 65].into()), ..match_all }),
+            ("host fd00::1", Filter { host: Some("fd00::1".parse().unwrap()), ..match_all }),
+            ("arp", Filter { kind: Some(Kind::Arp), ..match_all }),
+            ("ip and udp", Filter { kind: Some(Kind::Ipv4), protocol: Some(17), ..match_all }),
+            ("tcp l4 port 443", Filter { protocol: Some(6), l4_port: Some(443), ..match_all }),
+            ("icmp6 ip6", Filter { kind: Some(Kind::Ipv6), protocol: Some(58), ..match_all }),
+            ("icmp", Filter { protocol: Some(1), ..match_all }),
         ] {
             assert_eq!(parse(text), Ok(filter), "{text}");
         }

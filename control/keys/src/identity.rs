@@ -22,40 +22,22 @@ pub const FILE_NAME: &str = "identity.pem";
 
 /// Why the identity cannot be loaded or created.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The file cannot be read or written.
     #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The I/O error.
-        source: io::Error,
-    },
-    /// Other users can read the private key.
+    File { path: PathBuf, source: io::Error },
     #[error(
         "{}: other users can read the private key (mode {mode:o}); if it was not exposed, `chmod \
          600` it, otherwise remove it and configure the new fingerprint on all peers",
         path.display()
     )]
-    Exposed {
-        /// The file.
-        path: PathBuf,
-        /// Its permissions.
-        mode: u32,
-    },
-    /// The file has no valid certificate and key.
+    Exposed { path: PathBuf, mode: u32 },
     #[error(
         "{}: no valid certificate and key ({detail}); restore it from a backup, or remove it and \
          configure the new fingerprint on all peers",
         path.display()
     )]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// The parser's error message.
-        detail: String,
-    },
-    /// Certificate generation failed.
+    Damaged { path: PathBuf, detail: String },
     #[error("cannot create a certificate: {0}")]
     Make(#[from] rcgen::Error),
 }

@@ -95,7 +95,7 @@ pub(crate) struct Keyring {
     by_fingerprint: HashMap<Fingerprint, PeerId>,
     timers: BTreeSet<(Duration, PeerId)>,
     /// The earliest time at which the first key exchange with another new peer may start, which paces the handshakes.
-    next_start: Duration,
+    next_handshake_time: Duration,
     /// State from the previous process, for peers that have not been configured yet.
     saved: HashMap<Fingerprint, peer_state::Saved>,
     cx: Context,
@@ -134,7 +134,7 @@ impl Keyring {
             actions: VecDeque::new(),
         };
         let (peers, by_fingerprint, timers, saved) = Default::default();
-        Self { peers, by_fingerprint, timers, next_start: Duration::ZERO, saved, cx }
+        Self { peers, by_fingerprint, timers, next_handshake_time: Duration::ZERO, saved, cx }
     }
 
     /// Takes over a previous process's state. Each peer's part applies once that peer is configured.
@@ -147,8 +147,10 @@ impl Keyring {
     /// remaining actions.
     pub(crate) fn save(&mut self, now: Duration) -> Saved {
         let mut peers = Vec::new();
-        for id in self.select(|_| true) {
-            self.step(id, now, |state, cx| peers.push((state.peer.fingerprint, state.save(cx))));
+        for id in self.matching_peers(|_| true) {
+            self.update_peer(id, now, |state, cx| {
+                peers.push((state.peer.fingerprint, state.save(cx)))
+            });
         }
         Saved { last: ConnectionId(self.cx.last_connection), peers }
     }
@@ -165,8 +167,10 @@ impl Keyring {
             let peer = desired.get(&state.peer.id);
             peer.is_some_and(|peer| peer.fingerprint == state.peer.fingerprint)
         };
-        self.select(|state| !is_retained(state)).into_iter().for_each(|id| self.remove(id, now));
-        let needs_review = old_policy != policy || had_address != self.cx.has_address;
+        self.matching_peers(|state| !is_retained(state))
+            .into_iter()
+            .for_each(|id| self.remove(id, now));
+        let needs_reschedule = old_policy != policy || had_address != self.cx.has_address;
         for (id, peer) in desired {
             let Some(state) = self.peers.get(&id) else {
                 self.insert(*peer, now);
@@ -174,9 +178,9 @@ impl Keyring {
             };
             let has_moved = state.peer.address != peer.address;
             if has_moved {
-                self.step(id, now, |state, cx| state.change_address(peer.address, cx));
+                self.update_peer(id, now, |state, cx| state.change_address(peer.address, cx));
             }
-            if has_moved || needs_review {
+            if has_moved || needs_reschedule {
                 self.reschedule(id, parameters_changed, now);
             }
         }
@@ -193,17 +197,17 @@ impl Keyring {
             self.cx.connections.insert(conn, id);
         }
         if let Some(&id) = self.cx.connections.get(&conn) {
-            self.step(id, now, |state, cx| state.handle_event(conn, event, cx));
+            self.update_peer(id, now, |state, cx| state.handle_event(conn, event, cx));
         }
     }
 
     pub(crate) fn report_usage(&mut self, usage: Usage, now: Duration) {
-        self.step(usage.peer, now, |state, cx| state.report_usage(usage, cx));
+        self.update_peer(usage.peer, now, |state, cx| state.report_usage(usage, cx));
     }
 
     /// Retries with all peers whose last exchange failed.
     pub(crate) fn retry(&mut self, now: Duration) {
-        for id in self.select(PeerState::has_failed) {
+        for id in self.matching_peers(PeerState::has_failed) {
             self.reschedule(id, true, now);
         }
     }
@@ -213,7 +217,7 @@ impl Keyring {
         let due = self.timers.iter().take_while(|(due, _)| *due <= now);
         let due: Vec<PeerId> = due.map(|(_, peer)| *peer).collect();
         for peer in due {
-            self.step(peer, now, PeerState::handle_timeout);
+            self.update_peer(peer, now, PeerState::handle_timeout);
         }
     }
 
@@ -230,17 +234,17 @@ impl Keyring {
         self.peers.values().map(|state| state.status(now)).collect()
     }
 
-    fn select(&self, is_selected: impl Fn(&PeerState) -> bool) -> Vec<PeerId> {
+    fn matching_peers(&self, is_selected: impl Fn(&PeerState) -> bool) -> Vec<PeerId> {
         self.peers.values().filter(|state| is_selected(state)).map(|state| state.peer.id).collect()
     }
 
     fn reschedule(&mut self, id: PeerId, parameters_changed: bool, now: Duration) {
-        let start = self.reserve_start(now);
-        self.step(id, now, |state, cx| state.reschedule(start, parameters_changed, cx));
+        let start = self.reserve_handshake_time(now);
+        self.update_peer(id, now, |state, cx| state.reschedule(start, parameters_changed, cx));
     }
 
     fn insert(&mut self, peer: Peer, now: Duration) {
-        let start = self.reserve_start(now);
+        let start = self.reserve_handshake_time(now);
         let state = match self.saved.remove(&peer.fingerprint) {
             Some(saved) => PeerState::restored(peer, saved, &mut self.cx),
             None => PeerState::new(peer, start),
@@ -250,14 +254,14 @@ impl Keyring {
         self.peers.insert(peer.id, state);
     }
 
-    fn reserve_start(&mut self, now: Duration) -> Duration {
-        let start = self.next_start.max(now);
-        self.next_start = start + HANDSHAKE_SPACING;
+    fn reserve_handshake_time(&mut self, now: Duration) -> Duration {
+        let start = self.next_handshake_time.max(now);
+        self.next_handshake_time = start + HANDSHAKE_SPACING;
         start
     }
 
     fn remove(&mut self, id: PeerId, now: Duration) {
-        self.step(id, now, PeerState::remove_all);
+        self.update_peer(id, now, PeerState::remove_all);
         let Some(state) = self.peers.remove(&id) else { return };
         self.timers.remove(&(state.next_timeout(), id));
         let fingerprint = state.peer.fingerprint;
@@ -266,7 +270,12 @@ impl Keyring {
         }
     }
 
-    fn step(&mut self, id: PeerId, now: Duration, work: impl FnOnce(&mut PeerState, &mut Context)) {
+    fn update_peer(
+        &mut self,
+        id: PeerId,
+        now: Duration,
+        work: impl FnOnce(&mut PeerState, &mut Context),
+    ) {
         let Some(state) = self.peers.get_mut(&id) else { return };
         let old_timeout = state.next_timeout();
         self.cx.now = now;

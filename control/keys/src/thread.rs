@@ -96,7 +96,7 @@ impl Thread {
         let mut keyring =
             Keyring::new(Host { fingerprint: identity.fingerprint(), workers }, Box::new(random));
         keyring.restore(saved);
-        let exchanges = Exchanges {
+        let exchanges = KeyExchangeIo {
             keyring,
             tls: Tls::new(identity)?,
             port: KEY_EXCHANGE_PORT,
@@ -162,7 +162,7 @@ impl Batch {
     }
 }
 
-struct Exchanges {
+struct KeyExchangeIo {
     keyring: Keyring,
     tls: Tls,
     port: u16,
@@ -177,7 +177,7 @@ struct Exchanges {
     commands: UnboundedSender<Batch>,
 }
 
-impl Exchanges {
+impl KeyExchangeIo {
     async fn run(mut self, mut requests: UnboundedReceiver<Request>) {
         loop {
             self.keyring.handle_timeout(now());
@@ -302,11 +302,14 @@ impl Exchanges {
         let to = SocketAddr::new(peer.address, self.port);
         let (from, client) = (self.address, self.tls.client(peer.fingerprint));
         self.spawn_connection(conn, async move {
-            let connector = TlsConnector::from(client.map_err(|error| tls::failure(&error))?);
-            let stream =
-                dial(from, to).await.map_err(|e| KeyExchangeError::Unreachable(e.kind()))?;
+            let connector =
+                TlsConnector::from(client.map_err(|error| tls::classify_failure(&error))?);
+            let stream = connect_from(from, to)
+                .await
+                .map_err(|e| KeyExchangeError::Unreachable(e.kind()))?;
             let stream = connector.connect(to.ip().into(), stream).await.map_err(classify_error)?;
-            let secret = tls::secret(stream.get_ref().1).map_err(|error| tls::failure(&error))?;
+            let secret = tls::export_secret(stream.get_ref().1)
+                .map_err(|error| tls::classify_failure(&error))?;
             Ok((stream.into(), Event::Connected(secret)))
         });
     }
@@ -333,8 +336,10 @@ impl Exchanges {
             let stream =
                 handshake.await.map_err(|_| KeyExchangeError::Silent)?.map_err(classify_error)?;
             let connection = stream.get_ref().1;
-            let secret = tls::secret(connection).map_err(|error| tls::failure(&error))?;
-            let from = tls::peer(connection).map_err(|error| tls::failure(&error))?;
+            let secret =
+                tls::export_secret(connection).map_err(|error| tls::classify_failure(&error))?;
+            let from =
+                tls::peer_fingerprint(connection).map_err(|error| tls::classify_failure(&error))?;
             Ok((stream.into(), Event::Accepted(from, secret)))
         });
     }
@@ -413,7 +418,7 @@ fn listener(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Connects from this host's underlay address, which the peer checks.
-async fn dial(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
+async fn connect_from(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = socket(to.ip())?;
     if let Some(from) = from {
         socket.bind(SocketAddr::new(from, 0))?;
@@ -430,7 +435,7 @@ fn socket(address: IpAddr) -> io::Result<TcpSocket> {
 /// Classifies an I/O error of a connection, by its TLS error if it has one.
 fn classify_error(error: io::Error) -> KeyExchangeError {
     let tls = error.get_ref().and_then(|source| source.downcast_ref());
-    tls.map_or(KeyExchangeError::Broken, tls::failure)
+    tls.map_or(KeyExchangeError::Broken, tls::classify_failure)
 }
 
 /// The time since boot, including suspend.

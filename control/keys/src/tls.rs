@@ -21,9 +21,9 @@ use super::secret::Secret;
 use super::{Identity, KeyExchangeError};
 
 /// The ALPN name (RFC 7301). Its number is the version of the messages.
-const PROTOCOL: &[u8] = b"heddle-keys/1";
+const ALPN_PROTOCOL: &[u8] = b"heddle-keys/1";
 /// The exporter label (RFC 8446, 7.5; RFC 5705, 4).
-const LABEL: &[u8] = b"EXPORTER-heddle-esp";
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-heddle-esp";
 
 /// A plaintext record with the fatal alert `certificate_unknown` (RFC 8446, 5.1 and 6). It lets a host
 /// whose address is not known yet distinguish the refusal from a network fault.
@@ -56,7 +56,7 @@ impl Trust for PinnedFingerprints {
 
 impl Tls {
     pub(crate) fn new(identity: &Identity) -> Result<Self, Error> {
-        let endpoint = TlsEndpoint::new(identity.certified.as_ref().clone(), PROTOCOL);
+        let endpoint = TlsEndpoint::new(identity.certified.as_ref().clone(), ALPN_PROTOCOL);
         let pinned = Arc::<PinnedFingerprints>::default();
         Ok(Self { server: endpoint.server(Arc::clone(&pinned) as _)?, endpoint, pinned })
     }
@@ -75,20 +75,20 @@ impl Tls {
 
 /// Exports the shared secret of a completed handshake.
 /// It fails if ALPN selected another protocol, or the handshake is not complete.
-pub(crate) fn secret<Role>(connection: &ConnectionCommon<Role>) -> Result<Secret, Error> {
-    if connection.alpn_protocol() != Some(PROTOCOL) {
+pub(crate) fn export_secret<Role>(connection: &ConnectionCommon<Role>) -> Result<Secret, Error> {
+    if connection.alpn_protocol() != Some(ALPN_PROTOCOL) {
         return Err(Error::NoApplicationProtocol);
     }
-    connection.export_keying_material(Zeroizing::new([0; 32]), LABEL, None).map(Secret)
+    connection.export_keying_material(Zeroizing::new([0; 32]), EXPORTER_LABEL, None).map(Secret)
 }
 
-pub(crate) fn peer(connection: &CommonState) -> Result<Fingerprint, Error> {
+pub(crate) fn peer_fingerprint(connection: &CommonState) -> Result<Fingerprint, Error> {
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
     certificate.map(|certificate| fingerprint(certificate)).ok_or(Error::NoCertificatesPresented)
 }
 
 /// Classifies a TLS error or a received alert.
-pub(crate) fn failure(error: &Error) -> KeyExchangeError {
+pub(crate) fn classify_failure(error: &Error) -> KeyExchangeError {
     match error {
         Error::InvalidCertificate(CertificateError::Other(OtherError(source))) => {
             match source.downcast_ref() {

@@ -39,11 +39,12 @@ impl Model {
                 && self.resident(service.segment, &backend.place).is_some()
                 && self.avoidance(service, &backend.place).is_none()
         };
-        let has_choice = !self.avoided_peers.is_empty() && service.backends().any(is_preferred);
+        let has_other_backend =
+            !self.avoided_peers.is_empty() && service.backends().any(is_preferred);
         service.backends().map(move |(backend, eligibility)| {
             let weight = match self.avoidance(service, &backend.place) {
                 Some(Avoidance::Always) => 0,
-                Some(Avoidance::IfPossible) if has_choice => 0,
+                Some(Avoidance::IfPossible) if has_other_backend => 0,
                 _ => backend.weight,
             };
             (backend, eligibility, weight)
@@ -78,10 +79,10 @@ impl Inventory {
         let mut next = self.clone();
         next.model.avoided_peers = Arc::new(peers);
         let is_affected = |service: &&Arc<Service>| {
-            let differs = |target| {
+            let is_avoidance_changed = |target| {
                 self.model.avoidance(service, target) != next.model.avoidance(service, target)
             };
-            service.targets().any(differs)
+            service.targets().any(is_avoidance_changed)
         };
         let change = |service: &Arc<Service>| Change::ServiceChanged {
             old: Arc::clone(service),

@@ -215,7 +215,13 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Re
             drops_unknown.then(|| "ARP/ND requests for unknown neighbours are dropped".to_owned()),
         );
     }
-    writeln!(f, "network {} ({}), {}", network.name, attachment(network), properties.join("; "))?;
+    writeln!(
+        f,
+        "network {} ({}), {}",
+        network.name,
+        describe_attachment(network),
+        properties.join("; ")
+    )?;
     if network.subnets.is_empty() {
         writeln!(f, "  no subnets: a segment without addresses")?;
     }
@@ -237,7 +243,7 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Re
 }
 
 /// Describes a network's driver, parent and VLANs.
-fn attachment(network: &Network) -> String {
+fn describe_attachment(network: &Network) -> String {
     let Some(Parent { device, io, lan, kind, .. }) = &network.parent else {
         return network.driver.to_string();
     };

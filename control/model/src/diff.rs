@@ -166,21 +166,31 @@ impl Model {
         if let Some(new) = &new.underlay {
             let changed = |old, new| Change::UnderlayChanged { old, new };
             let old = old_underlay.filter(is_kept);
-            changes.extend(update(old, new, Change::UnderlayAdded, changed));
+            changes.extend(change_between(old, new, Change::UnderlayAdded, changed));
         }
         for new in new.uplinks.values() {
             let changed = |old, new| Change::UplinkChanged { old, new };
-            changes.extend(update(old.uplinks.get(&new.device), new, Change::UplinkAdded, changed));
+            changes.extend(change_between(
+                old.uplinks.get(&new.device),
+                new,
+                Change::UplinkAdded,
+                changed,
+            ));
         }
         for new in new.peers.values() {
             let changed = |old, new| Change::PeerChanged { old, new };
-            changes.extend(update(old.peers.get(&new.spec.name), new, Change::PeerAdded, changed));
+            changes.extend(change_between(
+                old.peers.get(&new.spec.name),
+                new,
+                Change::PeerAdded,
+                changed,
+            ));
         }
         changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
         for new in new.endpoints.values() {
             let old = old.endpoints.get(&new.spec.name).filter(|old| old.id == new.id);
             let changed = |old, new| Change::EndpointChanged { old, new };
-            changes.extend(update(old, new, Change::EndpointAdded, changed));
+            changes.extend(change_between(old, new, Change::EndpointAdded, changed));
         }
         let changed = |old, new| Change::RemoteChanged { old, new };
         let (added, removed) = (Change::RemoteAdded, Change::RemoteRemoved);
@@ -193,7 +203,7 @@ impl Model {
 }
 
 /// The change, if any, that puts `new` in place of `old`.
-fn update<T: Eq>(
+fn change_between<T: Eq>(
     old: Option<&Arc<T>>,
     new: &Arc<T>,
     added: fn(Arc<T>) -> Change,
@@ -214,7 +224,7 @@ fn diff_map<K: Ord, T: Eq>(
     let (mut updates, mut removals) = (Vec::new(), Vec::new());
     for (_, old, new) in new.changes(old) {
         match new {
-            Some(new) => updates.extend(update(old, new, added, changed)),
+            Some(new) => updates.extend(change_between(old, new, added, changed)),
             None => removals.extend(old.cloned().map(removed)),
         }
     }

@@ -63,7 +63,7 @@ impl<'a> Owner<'a> {
     /// The ID owner for the segment of a network without an uplink. Released versions treat a Linux bridge as an uplink,
     /// so a bridge's segment keeps the uplink form of the key for hot restarts.
     pub(crate) fn of_segment(network: &'a config::Network) -> Self {
-        let of_bridge = |bridge| Self::Vlan(bridge, Tagging::Native(None));
-        network.bridge().map_or(Self::Network(&network.name), of_bridge)
+        let bridge_owner = |bridge| Self::Vlan(bridge, Tagging::Native(None));
+        network.bridge().map_or(Self::Network(&network.name), bridge_owner)
     }
 }

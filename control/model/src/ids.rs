@@ -15,35 +15,16 @@ use super::id_table::{IdPoolState, IdTable, Owner, Owners};
 
 /// An error of ID allocation.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// Every ID is in use or in its grace period.
     #[error(
         "all {total} {what} IDs are taken, {retired} of them waiting for workers to release them"
     )]
-    Exhausted {
-        /// The kind of ID.
-        what: &'static str,
-        /// The number of IDs.
-        total: usize,
-        /// The number of IDs in their grace period.
-        retired: usize,
-    },
-    /// An attempt to retire an ID that is not in use.
+    Exhausted { what: &'static str, total: usize, retired: usize },
     #[error("{what} ID {id} is not in use")]
-    NotInUse {
-        /// The kind of ID.
-        what: &'static str,
-        /// The ID.
-        id: u16,
-    },
-    /// An attempt to release an ID that is not retired.
+    NotInUse { what: &'static str, id: u16 },
     #[error("{what} ID {id} is not retired")]
-    NotRetired {
-        /// The kind of ID.
-        what: &'static str,
-        /// The ID.
-        id: u16,
-    },
+    NotRetired { what: &'static str, id: u16 },
 }
 
 /// IDs of one kind. The lowest free ID is allocated first, so that tables stay short.

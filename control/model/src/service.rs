@@ -103,7 +103,7 @@ impl Service {
         drains: &Drains,
         now: Duration,
     ) -> Vec<(BackendTarget, Duration)> {
-        // Timeouts are evaluated only by the periodic `Inventory::pass`, so an existing service's drains do not end here.
+        // Timeouts are evaluated only by the periodic `Inventory::pass`, so an unchanged service keeps its drains.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.removed.clone();
         }

@@ -11,7 +11,7 @@ use crate::service::Service;
 use crate::{Change, Endpoint, Model, Remote};
 
 /// The key of the backend index: a segment, and a backend's name or address without its port.
-type Target = (SegmentId, BackendTarget);
+type BackendKey = (SegmentId, BackendTarget);
 
 /// The maximum number of backends per service, the same as in the configuration.
 const MAX_BACKENDS: usize = 1000;
@@ -28,15 +28,21 @@ impl Model {
     /// The services that have, or had, the changed endpoint or remote as a backend. May contain
     /// duplicates.
     pub fn backed_by(&self, change: &Change) -> Vec<&Arc<Service>> {
-        let of_endpoint =
+        let endpoint_targets =
             |object: &Endpoint| targets(object.segment, Some(&object.spec.name), &object.addresses);
-        let of_remote =
+        let remote_targets =
             |object: &Remote| targets(object.segment, object.spec.name.as_ref(), &object.addresses);
         let targets = match change {
-            Change::EndpointAdded(object) | Change::EndpointRemoved(object) => of_endpoint(object),
-            Change::EndpointChanged { old, new } => [of_endpoint(old), of_endpoint(new)].concat(),
-            Change::RemoteAdded(object) | Change::RemoteRemoved(object) => of_remote(object),
-            Change::RemoteChanged { old, new } => [of_remote(old), of_remote(new)].concat(),
+            Change::EndpointAdded(object) | Change::EndpointRemoved(object) => {
+                endpoint_targets(object)
+            }
+            Change::EndpointChanged { old, new } => {
+                [endpoint_targets(old), endpoint_targets(new)].concat()
+            }
+            Change::RemoteAdded(object) | Change::RemoteRemoved(object) => remote_targets(object),
+            Change::RemoteChanged { old, new } => {
+                [remote_targets(old), remote_targets(new)].concat()
+            }
             _ => Vec::new(),
         };
         targets.into_iter().flat_map(|target| self.services_with_backend(target)).collect()
@@ -62,31 +68,32 @@ impl Model {
         segment: SegmentId,
         spec: &Arc<config::Service>,
     ) -> Arc<config::Service> {
-        let mut selected = BTreeMap::new();
+        let mut alias_matches = BTreeMap::new();
         for backend in &spec.backends {
             for (name, position) in self.with_alias(segment, &backend.place) {
                 let place = BackendTarget::Endpoint(name.clone());
-                let first = selected.entry(place).or_insert((position, backend));
+                let first = alias_matches.entry(place).or_insert((position, backend));
                 if position < first.0 {
                     *first = (position, backend);
                 }
             }
         }
-        spec.backends.iter().for_each(|backend| _ = selected.remove(&backend.place));
-        if selected.is_empty() {
+        spec.backends.iter().for_each(|backend| _ = alias_matches.remove(&backend.place));
+        if alias_matches.is_empty() {
             return Arc::clone(spec);
         }
-        let added = selected.into_iter().map(|(place, (_, alias))| Backend { place, ..*alias });
+        let added =
+            alias_matches.into_iter().map(|(place, (_, alias))| Backend { place, ..*alias });
         let backends = spec.backends.iter().cloned().chain(added).take(MAX_BACKENDS).collect();
         Arc::new(config::Service { backends, ..(**spec).clone() })
     }
 
     fn services_with_backend(
         &self,
-        (segment, target): Target,
+        (segment, target): BackendKey,
     ) -> impl Iterator<Item = &Arc<Service>> {
-        let tail = self.backend_entries.from(&(segment, target.clone(), String::new()));
-        let entries = tail.take_while(move |((entry_segment, entry_target, _), ())| {
+        let later_entries = self.backend_entries.from(&(segment, target.clone(), String::new()));
+        let entries = later_entries.take_while(move |((entry_segment, entry_target, _), ())| {
             (*entry_segment, entry_target) == (segment, &target)
         });
         entries.filter_map(|((.., service), ())| self.services.get(service))
@@ -110,7 +117,7 @@ impl Model {
 }
 
 /// The backend targets that can refer to an endpoint with this name and these addresses.
-fn targets(segment: SegmentId, name: Option<&String>, nets: &[IpNet]) -> Vec<Target> {
+fn targets(segment: SegmentId, name: Option<&String>, nets: &[IpNet]) -> Vec<BackendKey> {
     let addresses = nets.iter().map(|net| BackendTarget::Address(net.addr(), None));
     let targets = addresses.chain(name.cloned().map(BackendTarget::Endpoint));
     targets.map(|target| (segment, target)).collect()

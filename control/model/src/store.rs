@@ -23,12 +23,12 @@ use thiserror::Error;
 use crate::device_location::DeviceLocation;
 use crate::ipam::{Lease, Record};
 use crate::{DrainRecord, ListenerKey, PublishedRecord, Stored, VniRecord};
-use reserve::Reserve;
+use reserve::ReservedSpace;
 
 /// The format that this version writes; a higher one is of a later version.
 const FORMAT: u64 = 1;
 const FILE_NAME: &str = "heddle.redb";
-const RESERVE_NAME: &str = "reserve";
+const RESERVE_FILE_NAME: &str = "reserve";
 
 // Files of earlier versions have only `META`, `LEASES`, `NETWORKS`, `ENDPOINTS` and `DEVICES`.
 
@@ -59,55 +59,22 @@ const DATA: TableDefinition<'_, (&str, &str, &str), &str> = TableDefinition::new
 
 /// An error in reading or writing the state.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The state directory can't be created or synced.
     #[error("{}: {source}", path.display())]
-    Directory {
-        /// The state directory.
-        path: PathBuf,
-        /// The I/O error.
-        source: std::io::Error,
-    },
-    /// Another process has the file open.
+    Directory { path: PathBuf, source: std::io::Error },
     #[error("{}: in use by another heddle; give each its own [host] state directory", path.display())]
-    InUse {
-        /// The file.
-        path: PathBuf,
-    },
-    /// A later version of heddle wrote it.
+    InUse { path: PathBuf },
     #[error("{}: written in format {found}, and this version reads up to {FORMAT}", path.display())]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u64,
-    },
-    /// The file has an older format of the database library.
+    Newer { path: PathBuf, found: u64 },
     #[error("{}: intact, but in redb's file format {found}, which this version cannot read; keep the file, \
          and convert a copy with `Database::upgrade` of redb 2.6", path.display())]
-    Older {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u8,
-    },
-    /// The file is damaged.
+    Older { path: PathBuf, found: u8 },
     #[error("{}: damaged ({detail}); restore it from a backup, or move it away to start with empty \
          state", path.display())]
-    Corrupt {
-        /// The file.
-        path: PathBuf,
-        /// A description of the damage.
-        detail: String,
-    },
-    /// Reading or writing failed.
+    Corrupt { path: PathBuf, detail: String },
     #[error("{}: {source}", path.display())]
-    Storage {
-        /// The file.
-        path: PathBuf,
-        /// The database's error.
-        source: Box<redb::Error>,
-    },
+    Storage { path: PathBuf, source: Box<redb::Error> },
 }
 
 /// The stored state.
@@ -179,7 +146,7 @@ pub struct Store {
     path: PathBuf,
     /// Writes that are deferred until this process has taken over from the previous one.
     deferred_writes: Option<(Vec<Record>, Vec<Edit>)>,
-    reserve: Reserve,
+    reserve: ReservedSpace,
 }
 
 impl Store {
@@ -191,7 +158,7 @@ impl Store {
         let database = Some(open(&path)?);
         // Syncing the directory makes the file's name durable.
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
-        let reserve = Reserve::new(directory.join(RESERVE_NAME));
+        let reserve = ReservedSpace::new(directory.join(RESERVE_FILE_NAME));
         let mut store = Self { database, path, deferred_writes: None, reserve };
         store.init_tables()?;
         store.reserve.fill();
@@ -205,7 +172,8 @@ impl Store {
         let path = PathBuf::new();
         let result = Database::builder().create_with_backend(backend);
         let database = Some(result.map_err(|error| open_error(&path, error))?);
-        let store = Self { database, path, deferred_writes: None, reserve: Reserve::default() };
+        let store =
+            Self { database, path, deferred_writes: None, reserve: ReservedSpace::default() };
         store.init_tables()?;
         Ok(store)
     }
@@ -222,7 +190,7 @@ impl Store {
     /// Reads the plugin data.
     pub fn load_data(&self) -> Result<Vec<(DataKey, String)>, Error> {
         self.read(|read| {
-            rows(read, DATA, |id, value| {
+            read_rows(read, DATA, |id, value| {
                 let [network, table, key] = <[&str; 3]>::from(id).map(str::to_owned);
                 Ok((DataKey { network, table, key }, value.to_owned()))
             })
@@ -294,7 +262,7 @@ impl Store {
     /// Creates the tables of a new file, and rejects a format that this version does not know.
     fn init_tables(&self) -> Result<(), Error> {
         let metadata =
-            self.read(|read| rows(read, META, |key, value| Ok((key == "format", value))))?;
+            self.read(|read| read_rows(read, META, |key, value| Ok((key == "format", value))))?;
         match metadata.into_iter().find_map(|(is_format, value)| is_format.then_some(value)) {
             Some(FORMAT) => Ok(()),
             Some(found) => Err(Error::Newer { path: self.path.clone(), found }),
@@ -362,26 +330,26 @@ impl Edit {
 }
 
 fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
-    // Every version has created these two tables, so opening them checks that the file is a heddle store.
+    // Every version has created these two tables, so it is an error if one is missing.
     read.open_table(LEASES)?;
     read.open_table(DEVICES)?;
-    let leases = rows(read, LEASES, |(network, address), (owner, until)| {
+    let leases = read_rows(read, LEASES, |(network, address), (owner, until)| {
         let invalid = |_| format!("a lease has the invalid address {address:?}");
         let address = address.parse().map_err(invalid)?;
         let lease = Lease { owner: owner.to_owned(), rests_until: until.map(Duration::from_nanos) };
         Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
     })?;
-    let sites = rows(read, DEVICES, |(netns, name), alias| {
+    let sites = read_rows(read, DEVICES, |(netns, name), alias| {
         Ok(DeviceLocation { netns: netns.into(), name: name.into(), alias: alias.into() })
     })?;
-    let vnis = rows(read, VNIS, |name, vni| {
+    let vnis = read_rows(read, VNIS, |name, vni| {
         let invalid = || format!("the network {name:?} has the invalid VNI {vni}");
         Ok((name.to_owned(), Vni::new(vni).ok_or_else(invalid)?))
     })?;
-    let drains = rows(read, DRAINS, |(service, backend), since| {
+    let drains = read_rows(read, DRAINS, |(service, backend), since| {
         Ok(((service.to_owned(), BackendTarget::named(backend)), Duration::from_nanos(since)))
     })?;
-    let published = rows(read, PUBLISHED, |(service, protocol, target), port| {
+    let published = read_rows(read, PUBLISHED, |(service, protocol, target), port| {
         Ok(((service.to_owned(), protocol, target), port))
     })?;
     let mut objects = Vec::new();
@@ -392,7 +360,7 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
         (REMOTES, Stored::Remote),
         (SERVICES, Stored::Service),
     ] {
-        objects.extend(rows(read, table, |name, body| {
+        objects.extend(read_rows(read, table, |name, body| {
             let invalid = |error| format!("the object {name:?}: {error}");
             serde_json::from_str(body).map(variant).map_err(invalid)
         })?);
@@ -402,7 +370,7 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
 
 /// Converts each row of a table, which is created by its first write. An error of `convert`
 /// describes damage.
-fn rows<K: redb::Key, V: redb::Value, T>(
+fn read_rows<K: redb::Key, V: redb::Value, T>(
     read: &ReadTransaction,
     table: TableDefinition<'_, K, V>,
     convert: impl Fn(K::SelfType<'_>, V::SelfType<'_>) -> Result<T, String>,
@@ -428,34 +396,40 @@ fn apply(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> {
                 Stored::Remote(_) => REMOTES,
                 Stored::Service(_) => SERVICES,
             };
-            set(write, table, stored.name(), Some(&*stored.body().to_string()))
+            put_or_remove(write, table, stored.name(), Some(&*stored.body().to_string()))
         }
-        Edit::RemoveNetwork(name) => set(write, NETWORKS, name.as_str(), None),
-        Edit::RemoveEndpoint(name) => set(write, ENDPOINTS, name.as_str(), None),
-        Edit::RemovePeer(name) => set(write, PEERS, name.as_str(), None),
-        Edit::RemoveRemote(name) => set(write, REMOTES, name.as_str(), None),
-        Edit::RemoveService(name) => set(write, SERVICES, name.as_str(), None),
-        Edit::Occupy(DeviceLocation { netns, name, alias }) => {
-            set(write, DEVICES, (&*netns.to_string_lossy(), name.as_str()), Some(alias.as_str()))
-        }
+        Edit::RemoveNetwork(name) => put_or_remove(write, NETWORKS, name.as_str(), None),
+        Edit::RemoveEndpoint(name) => put_or_remove(write, ENDPOINTS, name.as_str(), None),
+        Edit::RemovePeer(name) => put_or_remove(write, PEERS, name.as_str(), None),
+        Edit::RemoveRemote(name) => put_or_remove(write, REMOTES, name.as_str(), None),
+        Edit::RemoveService(name) => put_or_remove(write, SERVICES, name.as_str(), None),
+        Edit::Occupy(DeviceLocation { netns, name, alias }) => put_or_remove(
+            write,
+            DEVICES,
+            (&*netns.to_string_lossy(), name.as_str()),
+            Some(alias.as_str()),
+        ),
         Edit::Vacate(device) => remove_device(write, device),
         Edit::Number(VniRecord { network, vni }) => {
-            set(write, VNIS, network.as_str(), vni.map(Vni::to_u32))
+            put_or_remove(write, VNIS, network.as_str(), vni.map(Vni::to_u32))
         }
-        Edit::Drain(DrainRecord { service, backend, since }) => {
-            set(write, DRAINS, (service.as_str(), &*backend.to_string()), since.map(nanoseconds))
-        }
+        Edit::Drain(DrainRecord { service, backend, since }) => put_or_remove(
+            write,
+            DRAINS,
+            (service.as_str(), &*backend.to_string()),
+            since.map(nanoseconds),
+        ),
         Edit::Publish(PublishedRecord { listening: (service, protocol, target), port }) => {
-            set(write, PUBLISHED, (service.as_str(), *protocol, *target), *port)
+            put_or_remove(write, PUBLISHED, (service.as_str(), *protocol, *target), *port)
         }
         Edit::Data(id, value) => {
-            set(write, DATA, (&*id.network, &*id.table, &*id.key), value.as_deref())
+            put_or_remove(write, DATA, (&*id.network, &*id.table, &*id.key), value.as_deref())
         }
     }
 }
 
 /// Inserts a row, or removes it if `value` is `None`.
-fn set<K: redb::Key, V: redb::Value>(
+fn put_or_remove<K: redb::Key, V: redb::Value>(
     write: &WriteTransaction,
     table: TableDefinition<'_, K, V>,
     key: K::SelfType<'_>,

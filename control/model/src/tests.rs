@@ -139,7 +139,7 @@ fn address_exhaustion_is_reported_per_endpoint() {
 }
 
 #[test]
-fn file_objects_override_stored_objects_of_the_same_name() {
+fn configuration_file_objects_override_stored_objects_of_the_same_name() {
     let config = Config::parse(BASE, "test").unwrap();
     let port = |name: &str, address: &str| {
         Stored::Endpoint(
@@ -200,18 +200,18 @@ kind = "memory"
 "#;
 
 #[test]
-fn networks_of_one_parent_share_its_segments() {
+fn networks_on_one_parent_device_share_a_segment_per_vlan() {
     let next = inventory_of(WITH_PARENT);
     let model = next.model();
     let (uplink, trunk_network) = (&model.uplinks["eth1"], &model.networks["all"]);
-    let (house, lan10) = (&model.networks["house"], &model.networks["lan10"]);
+    let (untagged, lan10) = (&model.networks["house"], &model.networks["lan10"]);
     assert_eq!((uplink.io, uplink.mtu.bytes()), (config::Io::AfPacket, 9000));
-    assert_eq!(uplink.trunk.segment(0), house.id);
-    assert_eq!(uplink.trunk.segment(1), house.id);
+    assert_eq!(uplink.trunk.segment(0), untagged.id);
+    assert_eq!(uplink.trunk.segment(1), untagged.id);
     assert_eq!(uplink.trunk.segment(10), lan10.id);
     assert_ne!(uplink.trunk.segment(20), SegmentId::NONE);
     assert_eq!(trunk_network.trunk.as_deref(), Some(&*uplink.trunk));
-    assert_eq!((house.vlan, lan10.vlan), (Vid::new(1), Vid::new(10)));
+    assert_eq!((untagged.vlan, lan10.vlan), (Vid::new(1), Vid::new(10)));
     assert_eq!(
         (trunk_network.id, model.endpoints["vm"].segment),
         (SegmentId::NONE, SegmentId::NONE)
@@ -230,7 +230,7 @@ fn networks_of_one_parent_share_its_segments() {
 }
 
 #[test]
-fn explicit_io_backend_overrides_prefer_offload() {
+fn explicit_io_backend_overrides_the_prefer_offload_setting() {
     let prefer_offload = "prefer_offload = true";
     for (first_key, second_key, expected) in [
         ("", "", config::Io::Auto),
@@ -289,18 +289,18 @@ fn uplink_is_updated_and_removed_with_its_networks() {
 fn merging_native_and_untagged_vlans_keeps_the_untagged_segment() {
     let separate = WITH_PARENT.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
     let inventory = inventory_of(&separate);
-    let house = inventory.model().networks["house"].id;
+    let untagged = inventory.model().networks["house"].id;
     let vlan1 = inventory.model().networks["lan10"].id;
-    assert_ne!(house, vlan1);
+    assert_ne!(untagged, vlan1);
     let merged = WITH_PARENT.replace("vlan = 10", "vlan = 11");
     let merge_plan = plan(&inventory, &merged);
-    assert_eq!(merge_plan.next.model().networks["house"].id, house);
-    assert_eq!(merge_plan.next.model().uplinks["eth1"].trunk.segment(1), house);
+    assert_eq!(merge_plan.next.model().networks["house"].id, untagged);
+    assert_eq!(merge_plan.next.model().uplinks["eth1"].trunk.segment(1), untagged);
     assert_eq!(merge_plan.retired.segments, [vlan1]);
     // Splitting them again needs a new segment.
     let after_split = plan(&merge_plan.next, &separate).next;
-    assert_eq!(after_split.model().networks["house"].id, house);
-    assert_ne!(after_split.model().networks["lan10"].id, house);
+    assert_eq!(after_split.model().networks["house"].id, untagged);
+    assert_ne!(after_split.model().networks["lan10"].id, untagged);
 }
 
 /// A configuration with up to three networks, with or without a parent, and up to nine endpoints.
@@ -408,7 +408,7 @@ fn explicit_address_moves_to_another_endpoint_without_quarantine() {
 }
 
 #[test]
-fn default_mac_of_an_existing_endpoint_cannot_be_taken() {
+fn new_endpoint_cannot_request_the_default_mac_of_an_existing_one() {
     let inventory = inventory_of(BASE);
     let [mac, free_mac] = ["02:42:0a:00:09:03", "02:42:0a:00:09:07"];
     let with_new_port = |mac| BASE.to_owned() + &port("lan", "c", &format!("mac = \"{mac}\""));

@@ -72,8 +72,8 @@ pub fn harden_process() {
         ("can't drop unneeded capabilities", || retain_capabilities(CONTROL_CAPS)),
         ("can't install seccomp filters", probe_seccomp),
     ];
-    let run = |(warning, step): HardeningStep| Some(format!("{warning} ({})", step().err()?));
-    let failures: Vec<_> = steps.into_iter().filter_map(run).collect();
+    let run_step = |(warning, step): HardeningStep| Some(format!("{warning} ({})", step().err()?));
+    let failures: Vec<_> = steps.into_iter().filter_map(run_step).collect();
     if !failures.is_empty() {
         tracing::warn!("process hardening is incomplete: {}", failures.join("; "));
     }
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     /// A field of the calling thread's `/proc` status.
-    fn status(key: &str) -> String {
+    fn thread_status_field(key: &str) -> String {
         field(&fs::read_to_string("/proc/thread-self/status").unwrap(), key)
     }
 
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn profile_restricts_system_calls_and_capabilities() {
+    fn sandbox_profile_restricts_system_calls_and_capabilities() {
         run_on_thread(|| {
             let file = File::open("/etc/passwd").unwrap();
             confine(SandboxProfile::Packets);
@@ -191,12 +191,12 @@ mod tests {
         let [permitted, seccomp, privileges] = run_on_thread(|| {
             confine(SandboxProfile::Record);
             TcpListener::bind("127.0.0.1:0").unwrap();
-            ["CapPrm", "Seccomp", "NoNewPrivs"].map(status)
+            ["CapPrm", "Seccomp", "NoNewPrivs"].map(thread_status_field)
         });
         // A non-root test has no capabilities at all, so this checks for a subset.
-        let ports_and_memory = CapabilitySet::NET_BIND_SERVICE | CapabilitySet::IPC_LOCK;
+        let expected_caps = CapabilitySet::NET_BIND_SERVICE | CapabilitySet::IPC_LOCK;
         let permitted = u64::from_str_radix(&permitted, 16).unwrap();
-        assert_eq!(permitted & !ports_and_memory.bits(), 0);
+        assert_eq!(permitted & !expected_caps.bits(), 0);
         assert_eq!([&*seccomp, &*privileges], ["2", "1"]);
     }
 

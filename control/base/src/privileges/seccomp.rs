@@ -204,12 +204,12 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     let mut rules = allow_all(&[BASIC_CALLS, IO_CALLS]);
     // The third argument of `mmap` and `mprotect` holds the protection flags.
     let exec_flag = SeccompCmpOp::MaskedEq(libc::PROT_EXEC.unsigned_abs().into());
-    let not_executable = vec![rule(2, exec_flag, 0)?];
+    let not_executable = vec![argument_rule(2, exec_flag, 0)?];
     rules.extend([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, not_executable.clone())));
-    rules.insert(libc::SYS_prctl, one_of(0, PRCTL_OPERATIONS)?);
+    rules.insert(libc::SYS_prctl, rules_for_values(0, PRCTL_OPERATIONS)?);
     if profile != SandboxProfile::Packets {
         rules.extend(allow_all(&[SOCKET_CALLS]));
-        rules.insert(libc::SYS_socket, one_of(0, &[libc::AF_INET, libc::AF_INET6])?);
+        rules.insert(libc::SYS_socket, rules_for_values(0, &[libc::AF_INET, libc::AF_INET6])?);
     }
     if profile == SandboxProfile::Record {
         rules.extend(allow_all(&[FILE_AND_THREAD_CALLS]));
@@ -227,13 +227,14 @@ fn allow_all(groups: &[&[c_long]]) -> Rules {
 }
 
 /// Rules that match if the argument has one of `values`.
-fn one_of(argument: u8, values: &[i32]) -> io::Result<Vec<SeccompRule>> {
-    let equals = |value: &i32| rule(argument, SeccompCmpOp::Eq, value.unsigned_abs().into());
+fn rules_for_values(argument: u8, values: &[i32]) -> io::Result<Vec<SeccompRule>> {
+    let equals =
+        |value: &i32| argument_rule(argument, SeccompCmpOp::Eq, value.unsigned_abs().into());
     values.iter().map(equals).collect()
 }
 
 /// A rule that compares the lower 32 bits of an argument.
-fn rule(argument: u8, comparison: SeccompCmpOp, value: u64) -> io::Result<SeccompRule> {
+fn argument_rule(argument: u8, comparison: SeccompCmpOp, value: u64) -> io::Result<SeccompRule> {
     let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, comparison, value);
     condition.and_then(|condition| SeccompRule::new(vec![condition])).map_err(io::Error::other)
 }

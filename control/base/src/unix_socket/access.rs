@@ -79,11 +79,11 @@ impl Accounts {
     }
 
     fn allowed_clients(&self, viewers: &[String]) -> AllowedClients {
-        let id = |text, name: &str| find_entry(text, 0, name)?.get(2)?.parse().ok();
+        let numeric_id = |text, name: &str| find_entry(text, 0, name)?.get(2)?.parse().ok();
         AllowedClients {
-            admins: id(&self.groups, ADMIN_GROUP),
-            users: viewers.iter().filter_map(|name| id(&self.users, name)).collect(),
-            groups: id(&self.groups, VIEWER_GROUP).into_iter().collect(),
+            admins: numeric_id(&self.groups, ADMIN_GROUP),
+            users: viewers.iter().filter_map(|name| numeric_id(&self.users, name)).collect(),
+            groups: numeric_id(&self.groups, VIEWER_GROUP).into_iter().collect(),
         }
     }
 
@@ -93,8 +93,8 @@ impl Accounts {
         if self.is_member(ADMIN_GROUP, name, gid) {
             return Role::Admin;
         }
-        let is_named = name.is_some_and(|name| viewers.iter().any(|viewer| viewer == name));
-        let is_viewer = is_named || self.is_member(VIEWER_GROUP, name, gid);
+        let is_listed_viewer = name.is_some_and(|name| viewers.iter().any(|viewer| viewer == name));
+        let is_viewer = is_listed_viewer || self.is_member(VIEWER_GROUP, name, gid);
         if is_viewer { Role::Viewer } else { Role::Stranger }
     }
 

@@ -22,7 +22,7 @@ const READ_WRITE: u16 = 6;
 
 /// Grants read and write access to `users` and `groups`, besides the file's owner and group, and
 /// denies it to others.
-pub(crate) fn share(path: &Path, users: &[u32], groups: &[u32]) -> io::Result<()> {
+pub(crate) fn set_access_acl(path: &Path, users: &[u32], groups: &[u32]) -> io::Result<()> {
     Ok(setxattr(path, XATTR_NAME, &encode(users, groups), XattrFlags::empty())?)
 }
 

@@ -140,7 +140,7 @@ fn grant_read_only_access(AllowedClients { users, groups, .. }: &AllowedClients,
     if users.is_empty() && groups.is_empty() {
         return;
     }
-    if let Err(error) = acl::share(path, users, groups) {
+    if let Err(error) = acl::set_access_acl(path, users, groups) {
         let path = path.display();
         tracing::warn!(%path, %error, "cannot set the API socket's ACL; read-only users cannot connect");
     }

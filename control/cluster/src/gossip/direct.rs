@@ -18,17 +18,19 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_MISSED_PROBES: u8 = 5;
 
 #[derive(Debug, Default)]
-pub(super) struct PathChecks(BTreeMap<HostId, Check>);
+pub(super) struct PathChecks(BTreeMap<HostId, PathCheck>);
 
 #[derive(Debug)]
-struct Check {
-    probes: u8,
-    due: Duration,
+struct PathCheck {
+    probes_sent: u8,
+    next_probe_at: Duration,
 }
 
 impl PathChecks {
     pub(super) fn start(&mut self, host: HostId, now: Duration) {
-        self.0.entry(host).or_insert(Check { probes: 0, due: now + CHECK_INTERVAL });
+        self.0
+            .entry(host)
+            .or_insert(PathCheck { probes_sent: 0, next_probe_at: now + CHECK_INTERVAL });
     }
 
     /// Stops checking the path to `host`. Returns whether the path was considered broken.
@@ -41,20 +43,21 @@ impl PathChecks {
     }
 
     pub(super) fn is_broken(&self, host: HostId) -> bool {
-        self.0.get(&host).is_some_and(Check::has_failed)
+        self.0.get(&host).is_some_and(PathCheck::has_failed)
     }
 
     pub(super) fn next_probe(&mut self, now: Duration) -> Option<HostId> {
-        let (host, check) = self.0.iter_mut().find(|(_, check)| check.due <= now)?;
-        check.probes = check.probes.saturating_add(1);
-        check.due = now + if check.has_failed() { RECHECK_INTERVAL } else { CHECK_INTERVAL };
+        let (host, check) = self.0.iter_mut().find(|(_, check)| check.next_probe_at <= now)?;
+        check.probes_sent = check.probes_sent.saturating_add(1);
+        check.next_probe_at =
+            now + if check.has_failed() { RECHECK_INTERVAL } else { CHECK_INTERVAL };
         Some(*host)
     }
 }
 
-impl Check {
+impl PathCheck {
     /// Whether too many probes went unanswered. The latest probe is not counted, because its reply may still arrive.
     fn has_failed(&self) -> bool {
-        self.probes > MAX_MISSED_PROBES
+        self.probes_sent > MAX_MISSED_PROBES
     }
 }

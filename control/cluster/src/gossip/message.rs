@@ -69,7 +69,7 @@ pub(super) struct MessageHeader {
     kind: u8,
     probe: u8,
     /// The target or origin of an indirect probe.
-    far_end: GossipId,
+    indirect_peer: GossipId,
 }
 
 const _: () = assert!(size_of::<MessageHeader>() == 63 && size_of::<Update>() == 19);
@@ -154,7 +154,7 @@ impl MessageHeader {
     pub(super) fn hello(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         let state = MemberState::new(State::Alive, 0);
         let (sequence, incarnation) = (U64::ZERO, incarnation.into());
-        Self { from, sequence, incarnation, to, state, kind: HELLO, probe: 0, far_end: to }
+        Self { from, sequence, incarnation, to, state, kind: HELLO, probe: 0, indirect_peer: to }
     }
 
     /// A direct SWIM probe. The sequence number is set when it is sent.
@@ -163,12 +163,12 @@ impl MessageHeader {
     }
 
     pub(super) fn indirect_target(&self) -> Option<HostId> {
-        (self.kind == PING_REQ).then(|| self.far_end.host())
+        (self.kind == PING_REQ).then(|| self.indirect_peer.host())
     }
 
     /// The host on whose behalf this is an indirect probe, if it is one.
     pub(super) fn indirect_origin(&self) -> Option<HostId> {
-        (self.kind == INDIRECT_PING).then(|| self.far_end.host())
+        (self.kind == INDIRECT_PING).then(|| self.indirect_peer.host())
     }
 }
 
@@ -212,7 +212,7 @@ impl Codec<GossipId> for GossipCodec {
         buffer: impl BufMut,
     ) -> Result<(), CodecError> {
         let Header { src, src_incarnation, dst, ref message } = *header;
-        let (kind, probe, far_end) = match *message {
+        let (kind, probe, indirect_peer) = match *message {
             Message::Ping(probe) => (PING, probe, dst),
             Message::Ack(probe) => (ACK, probe, dst),
             Message::PingReq { target, probe_number } => (PING_REQ, probe_number, target),
@@ -224,19 +224,20 @@ impl Codec<GossipId> for GossipCodec {
             _ => (HELLO, 0, dst),
         };
         let hello = MessageHeader::hello(src, src_incarnation, dst);
-        encode(&MessageHeader { kind, probe, far_end, ..hello }, buffer)
+        encode(&MessageHeader { kind, probe, indirect_peer, ..hello }, buffer)
     }
 
     fn decode_header(&mut self, buffer: impl Buf) -> Result<Header<GossipId>, CodecError> {
-        let MessageHeader { from, incarnation, to, kind, probe: probe_number, far_end, .. } =
-            decode(buffer)?;
+        let MessageHeader {
+            from, incarnation, to, kind, probe: probe_number, indirect_peer, ..
+        } = decode(buffer)?;
         let message = match kind {
             PING => Message::Ping(probe_number),
             ACK => Message::Ack(probe_number),
-            PING_REQ => Message::PingReq { target: far_end, probe_number },
-            INDIRECT_PING => Message::IndirectPing { origin: far_end, probe_number },
-            INDIRECT_ACK => Message::IndirectAck { target: far_end, probe_number },
-            FORWARDED_ACK => Message::ForwardedAck { origin: far_end, probe_number },
+            PING_REQ => Message::PingReq { target: indirect_peer, probe_number },
+            INDIRECT_PING => Message::IndirectPing { origin: indirect_peer, probe_number },
+            INDIRECT_ACK => Message::IndirectAck { target: indirect_peer, probe_number },
+            FORWARDED_ACK => Message::ForwardedAck { origin: indirect_peer, probe_number },
             GOSSIP => Message::Gossip,
             HELLO => Message::Broadcast,
             other => return Err(CodecError::Kind(other)),

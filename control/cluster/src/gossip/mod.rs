@@ -46,10 +46,10 @@ use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval for a host that [probes slowly](Detector::set_slow_probing).
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// With at least this many peers, all alive, a probe is delayed by up to [`PROBE_SLACK`] so that it can be sent when an
+/// With at least this many peers, all alive, a probe is delayed by up to [`MAX_PROBE_DEFERRAL`] so that it can be sent when an
 /// incoming probe wakes the thread anyway. That halves the wake-ups, and delays failure detection by 0.15 s on average.
-const LARGE_CLUSTER: usize = 16;
-const PROBE_SLACK: Duration = Duration::from_millis(200);
+const MIN_PEERS_TO_DEFER_PROBES: usize = 16;
+const MAX_PROBE_DEFERRAL: Duration = Duration::from_millis(200);
 const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(60);
 /// How many hosts probe indirectly, and how many receive each round of gossip.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(5).expect("it is not zero");
@@ -90,7 +90,7 @@ impl Liveness {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Change {
+pub(crate) struct LivenessChange {
     pub(crate) host: HostId,
     pub(crate) liveness: Liveness,
     /// Whether the host has restarted or was dead, so that connections to it may be stale.
@@ -107,9 +107,9 @@ pub(crate) enum Rejection {
 
 pub(crate) struct Detector {
     foca: Foca<GossipId, GossipCodec, Random, NoCustomBroadcast>,
-    effects: Effects,
+    runtime: SwimRuntime,
     hosts: BTreeMap<HostId, Host>,
-    changes: Vec<Change>,
+    changes: Vec<LivenessChange>,
     /// The total time for which this host has stalled.
     stall_time: Duration,
     next_hello: Duration,
@@ -133,24 +133,24 @@ struct Host {
     /// The boot epoch in the host's last message, and the anti-replay window for that epoch.
     replay_window: (u64, Window),
     /// Whether this peer was already answered with a hello message in the current round, which limits such replies to one.
-    has_hello_reply: bool,
+    is_hello_answered: bool,
 }
 
 /// The messages and timers that the SWIM library `foca` requests. Times exclude periods in which this host was not running.
 #[derive(Debug, Default)]
-struct Effects {
+struct SwimRuntime {
     now: Duration,
     outgoing: Vec<(HostId, Vec<u8>)>,
     timers: BTreeMap<(Duration, u64), Timer<GossipId>>,
     /// Orders timers with the same deadline.
-    serial: u64,
+    timer_sequence: u64,
     has_changes: bool,
     incarnation: u16,
-    paths: PathChecks,
+    path_checks: PathChecks,
     probes_slowly: bool,
 }
 
-impl Runtime<GossipId> for Effects {
+impl Runtime<GossipId> for SwimRuntime {
     fn notify(&mut self, _: Notification<'_, GossipId>) {
         self.has_changes = true;
     }
@@ -158,16 +158,19 @@ impl Runtime<GossipId> for Effects {
     fn send_to(&mut self, to: GossipId, message: &[u8]) {
         if let Ok((header, _)) = MessageHeader::ref_from_prefix(message) {
             self.incarnation = header.incarnation.get();
-            header.indirect_target().into_iter().for_each(|host| self.paths.start(host, self.now));
+            header
+                .indirect_target()
+                .into_iter()
+                .for_each(|host| self.path_checks.start(host, self.now));
         }
         self.outgoing.push((to.host(), message.to_vec()));
     }
 
     fn submit_after(&mut self, timer: Timer<GossipId>, after: Duration) {
-        self.serial += 1;
+        self.timer_sequence += 1;
         let is_slow = self.probes_slowly && matches!(timer, Timer::ProbeRandomMember(_));
         let after = if is_slow { SLOW_PROBE_INTERVAL } else { after };
-        self.timers.insert((self.now + after, self.serial), timer);
+        self.timers.insert((self.now + after, self.timer_sequence), timer);
     }
 }
 
@@ -176,8 +179,13 @@ impl Detector {
     pub(crate) fn new(host: HostId, boot_epoch: u64, now: Duration) -> Self {
         Self {
             // Zero stands for an unknown boot epoch.
-            foca: Foca::new(GossipId::new(host, boot_epoch.max(1)), config(), Random, GossipCodec),
-            effects: Effects { now, ..Effects::default() },
+            foca: Foca::new(
+                GossipId::new(host, boot_epoch.max(1)),
+                swim_config(),
+                Random,
+                GossipCodec,
+            ),
+            runtime: SwimRuntime { now, ..SwimRuntime::default() },
             hosts: BTreeMap::new(),
             changes: Vec::new(),
             stall_time: Duration::ZERO,
@@ -195,18 +203,18 @@ impl Detector {
         let removed = self.hosts.extract_if(.., |host, _| !hosts.contains(host));
         let removed: Vec<_> = removed.map(|(_, host)| Member::down(host.id)).collect();
         // Removed hosts are no longer probed. That is not gossiped, because the managers announce removals.
-        let _ = self.foca.apply_many(removed.into_iter(), false, &mut self.effects);
+        let _ = self.foca.apply_many(removed.into_iter(), false, &mut self.runtime);
         let local_host = self.foca.identity().host();
         for &host in hosts.iter().filter(|&&host| host != local_host) {
             self.hosts.entry(host).or_insert_with(|| {
                 let (liveness, has_returned) = (Liveness::Suspect, false);
-                self.changes.push(Change { host, liveness, has_returned });
+                self.changes.push(LivenessChange { host, liveness, has_returned });
                 let (id, state) = (GossipId::new(host, 0), MemberState::new(State::Alive, 0));
                 let replay_window = (0, Window::new(DEFAULT_SIZE));
-                Host { id, liveness, state, replay_window, has_hello_reply: false }
+                Host { id, liveness, state, replay_window, is_hello_answered: false }
             });
         }
-        (self.next_hello, self.is_stable) = (self.effects.now, false);
+        (self.next_hello, self.is_stable) = (self.runtime.now, false);
         self.finish_step();
     }
 
@@ -220,34 +228,34 @@ impl Detector {
     pub(crate) fn receive(&mut self, message: &[u8], now: Duration) -> Result<(), Rejection> {
         self.advance_clock(now);
         let (header, updates) = message::parse(message).map_err(|_| Rejection::Malformed)?;
-        let local = *self.foca.identity();
+        let local_id = *self.foca.identity();
         let sender = self.hosts.get_mut(&header.from.host()).ok_or(Rejection::UnknownSender)?;
-        if header.to.host() != local.host() {
+        if header.to.host() != local_id.host() {
             return Err(Rejection::Malformed);
         }
-        if header.to != local || sender.id.win_addr_conflict(&header.from) {
+        if header.to != local_id || sender.id.win_addr_conflict(&header.from) {
             self.reply_with_hello(header.from, header.to);
         } else {
             sender.check_replay(header)?;
-            self.effects.has_changes |=
-                header.is_ack() && self.effects.paths.stop(header.from.host());
+            self.runtime.has_changes |=
+                header.is_ack() && self.runtime.path_checks.stop(header.from.host());
             if let Some(origin) = header.indirect_origin() {
-                self.effects.paths.start(origin, self.effects.now);
+                self.runtime.path_checks.start(origin, self.runtime.now);
             }
             let is_dead = sender.liveness == Liveness::Dead && sender.id == header.from;
-            let state = header.state.to_member(local).map_err(|_| Rejection::Malformed)?;
+            let state = header.state.to_member(local_id).map_err(|_| Rejection::Malformed)?;
             let is_suspected = state.state() != State::Alive;
             // Older suspicions are already refuted, and need no further gossip.
-            let incarnation = self.effects.incarnation;
+            let incarnation = self.runtime.incarnation;
             if header.state.is_unrefuted(incarnation) {
                 self.refute(state);
             }
             if !is_dead {
                 let message = message::filter_updates(header, updates, |Update { id, state }| {
-                    let is_own = *id == local && state.is_unrefuted(incarnation);
-                    is_own || self.hosts.contains_key(&id.host())
+                    let is_about_self = *id == local_id && state.is_unrefuted(incarnation);
+                    is_about_self || self.hosts.contains_key(&id.host())
                 });
-                let result = self.foca.handle_data(&message, &mut self.effects);
+                let result = self.foca.handle_data(&message, &mut self.runtime);
                 result.map_err(|_| Rejection::Malformed)?;
                 self.acked_by = header.is_ack().then_some(header.from).or(self.acked_by);
             }
@@ -260,41 +268,42 @@ impl Detector {
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) must be called next. Timers that would have no effect are ignored, to save wake-ups.
-    pub(crate) fn due(&self) -> Duration {
-        let is_idle = self.is_stable && self.acked_by.is_some() && self.effects.paths.is_empty();
-        let has_slack = is_idle && self.hosts.len() >= LARGE_CLUSTER;
+    pub(crate) fn next_deadline(&self) -> Duration {
+        let is_idle =
+            self.is_stable && self.acked_by.is_some() && self.runtime.path_checks.is_empty();
+        let may_defer_probe = is_idle && self.hosts.len() >= MIN_PEERS_TO_DEFER_PROBES;
         let mut deadlines =
-            self.effects.timers.iter().filter_map(|(&(at, _), timer)| match timer {
+            self.runtime.timers.iter().filter_map(|(&(at, _), timer)| match timer {
                 Timer::PeriodicGossip(_) if self.foca.updates_backlog() == 0 => None,
                 Timer::SendIndirectProbe { probed_id: id, .. } if self.acked_by == Some(*id) => {
                     None
                 }
-                Timer::ProbeRandomMember(_) if has_slack => Some(at + PROBE_SLACK),
+                Timer::ProbeRandomMember(_) if may_defer_probe => Some(at + MAX_PROBE_DEFERRAL),
                 _ => Some(at),
             });
-        let due = match if has_slack { deadlines.min() } else { deadlines.next() } {
+        let due = match if may_defer_probe { deadlines.min() } else { deadlines.next() } {
             Some(deadline) if self.is_stable => deadline,
             Some(deadline) => self.next_hello.min(deadline),
             None => self.next_hello,
         };
         // A timer that was deliberately deferred does not count as a stall.
-        self.stall_time + due.max(self.effects.now)
+        self.stall_time + due.max(self.runtime.now)
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
         self.advance_clock(now);
         // A host whose probe went unanswered may itself be cut off, and then has to probe all others.
-        self.effects.probes_slowly =
+        self.runtime.probes_slowly =
             self.may_probe_slowly && self.is_stable && self.acked_by.is_some();
-        while let Some(timer) = self.effects.expired() {
+        while let Some(timer) = self.runtime.pop_expired_timer() {
             self.acked_by.take_if(|_| matches!(timer, Timer::ProbeRandomMember(_)));
             // The errors mean that a timer was late, or concerns a removed host.
-            let _ = self.foca.handle_timer(timer, &mut self.effects);
+            let _ = self.foca.handle_timer(timer, &mut self.runtime);
         }
         self.check_paths();
         self.finish_step();
-        if self.next_hello <= self.effects.now {
-            self.next_hello = self.effects.now + HELLO_INTERVAL;
+        if self.next_hello <= self.runtime.now {
+            self.next_hello = self.runtime.now + HELLO_INTERVAL;
             if !self.is_stable {
                 self.update_liveness();
                 self.send_hellos();
@@ -305,7 +314,7 @@ impl Detector {
     }
 
     pub(crate) fn take_outgoing(&mut self) -> Vec<(HostId, Vec<u8>)> {
-        let mut messages = mem::take(&mut self.effects.outgoing);
+        let mut messages = mem::take(&mut self.runtime.outgoing);
         messages.retain_mut(|(host, message)| {
             // Another host may request an indirect probe of a host that is not a known member.
             let Some(host) = self.hosts.get(host) else { return false };
@@ -320,15 +329,15 @@ impl Detector {
         messages
     }
 
-    pub(crate) fn changes(&mut self) -> Vec<Change> {
+    pub(crate) fn changes(&mut self) -> Vec<LivenessChange> {
         mem::take(&mut self.changes)
     }
 
     /// Advances the clock. Time in which this host stalled is not counted, because replies may have
     /// gone unread.
     fn advance_clock(&mut self, now: Duration) {
-        self.stall_time += now.saturating_sub(self.due() + MAX_TIMER_LAG);
-        self.effects.now = now.saturating_sub(self.stall_time);
+        self.stall_time += now.saturating_sub(self.next_deadline() + MAX_TIMER_LAG);
+        self.runtime.now = now.saturating_sub(self.stall_time);
     }
 
     /// Refutes another host's claim that this host is suspect or dead.
@@ -339,8 +348,8 @@ impl Detector {
             // This host returns with the next boot epoch.
             State::Down => 0,
         };
-        let _ = self.foca.apply_many(iter::once(state), false, &mut self.effects);
-        self.effects.incarnation = incarnation;
+        let _ = self.foca.apply_many(iter::once(state), false, &mut self.runtime);
+        self.runtime.incarnation = incarnation;
     }
 
     /// Answers with a hello message if the sender has a wrong boot epoch for this host, suspects this host, or is itself
@@ -351,36 +360,37 @@ impl Detector {
         if to.win_addr_conflict(self.foca.identity())
             && let Some(new_id) = to.renew()
         {
-            let _ = self.foca.change_identity(new_id, &mut self.effects);
+            let _ = self.foca.change_identity(new_id, &mut self.runtime);
         }
         let local_id = *self.foca.identity();
         if let Some(sender) = self.hosts.get_mut(&from.host())
-            && !mem::replace(&mut sender.has_hello_reply, true)
+            && !mem::replace(&mut sender.is_hello_answered, true)
         {
             let is_superseded = sender.id.win_addr_conflict(&from);
-            self.effects.send_hello(local_id, if is_superseded { sender.id } else { from });
+            self.runtime.send_hello(local_id, if is_superseded { sender.id } else { from });
         }
     }
 
     fn check_paths(&mut self) {
-        let Self { foca, hosts, effects, .. } = self;
-        while let Some(id) = effects.paths.next_probe(effects.now) {
+        let Self { foca, hosts, runtime, .. } = self;
+        while let Some(id) = runtime.path_checks.next_probe(runtime.now) {
             let Some(host) = hosts.get(&id).filter(|host| host.liveness != Liveness::Dead) else {
-                effects.paths.stop(id);
+                runtime.path_checks.stop(id);
                 continue;
             };
-            let header = MessageHeader::ping(*foca.identity(), effects.incarnation, host.id);
-            effects.outgoing.push((id, header.as_bytes().to_vec()));
-            effects.has_changes |= host.liveness == Liveness::Alive && effects.paths.is_broken(id);
+            let header = MessageHeader::ping(*foca.identity(), runtime.incarnation, host.id);
+            runtime.outgoing.push((id, header.as_bytes().to_vec()));
+            runtime.has_changes |=
+                host.liveness == Liveness::Alive && runtime.path_checks.is_broken(id);
         }
     }
 
     /// Finishes the handling of a message or timer, and records the resulting changes of liveness.
     fn finish_step(&mut self) {
         // Only this call makes `foca` start or stop probing when members appear or disappear.
-        let _ = self.foca.apply_many(iter::empty(), false, &mut self.effects);
-        self.is_stable &= !self.effects.has_changes && self.foca.updates_backlog() == 0;
-        if mem::take(&mut self.effects.has_changes) {
+        let _ = self.foca.apply_many(iter::empty(), false, &mut self.runtime);
+        self.is_stable &= !self.runtime.has_changes && self.foca.updates_backlog() == 0;
+        if mem::take(&mut self.runtime.has_changes) {
             self.update_liveness();
         }
     }
@@ -388,7 +398,7 @@ impl Detector {
     /// Derives each host's liveness from `foca`. A host that has never answered stays suspect, because
     /// a firewall may block only the gossip.
     fn update_liveness(&mut self) {
-        let Self { foca, hosts, changes, effects, .. } = self;
+        let Self { foca, hosts, changes, runtime, .. } = self;
         for member in foca.iter_membership_state() {
             let id = *member.id();
             let Some(host) = hosts.get_mut(&id.host()) else { continue };
@@ -396,10 +406,10 @@ impl Detector {
             host.id = id;
             host.state = MemberState::new(member.state(), member.incarnation());
             if has_restarted || member.state() == State::Down {
-                effects.paths.stop(id.host());
+                runtime.path_checks.stop(id.host());
             }
             let liveness = match member.state() {
-                State::Alive if effects.paths.is_broken(id.host()) => Liveness::Suspect,
+                State::Alive if runtime.path_checks.is_broken(id.host()) => Liveness::Suspect,
                 State::Alive => Liveness::Alive,
                 State::Suspect => Liveness::Suspect,
                 State::Down => Liveness::Dead,
@@ -412,32 +422,33 @@ impl Detector {
     /// message tells its receiver how it is seen here, so that the receiver can refute that.
     fn send_hellos(&mut self) {
         let local_id = *self.foca.identity();
-        self.hosts.values_mut().for_each(|host| host.has_hello_reply = false);
+        self.hosts.values_mut().for_each(|host| host.is_hello_answered = false);
         // Only the host that raised a suspicion sends the hello, not all that learned of it.
-        let suspects = self.effects.timers.values().filter_map(|timer| match timer {
+        let suspects = self.runtime.timers.values().filter_map(|timer| match timer {
             Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.host()),
             _ => None,
         });
         let suspects =
             suspects.collect::<BTreeSet<_>>().into_iter().filter_map(|id| self.hosts.get(&id));
         for host in suspects.filter(|host| host.liveness == Liveness::Suspect) {
-            self.effects.send_hello(local_id, host.id);
+            self.runtime.send_hello(local_id, host.id);
         }
-        let is_absent = |host: &&Host| host.id.boot_epoch == 0 || host.liveness == Liveness::Dead;
-        let absent_count = self.hosts.values().filter(is_absent).count();
+        let is_unresponsive =
+            |host: &&Host| host.id.boot_epoch == 0 || host.liveness == Liveness::Dead;
+        let unresponsive_count = self.hosts.values().filter(is_unresponsive).count();
         let last = self.last_hello_to;
         let (before, after) = (self.hosts.range(..=last), self.hosts.range(last..));
         let queue = after.skip_while(|(host, _)| **host == last).chain(before);
-        let absent = queue.map(|(_, host)| host).filter(is_absent);
-        for host in absent.take(absent_count.div_ceil(HELLO_ROUNDS)) {
-            self.effects.send_hello(local_id, host.id);
+        let unresponsive_hosts = queue.map(|(_, host)| host).filter(is_unresponsive);
+        for host in unresponsive_hosts.take(unresponsive_count.div_ceil(HELLO_ROUNDS)) {
+            self.runtime.send_hello(local_id, host.id);
             self.last_hello_to = host.id.host();
         }
     }
 }
 
-impl Effects {
-    fn expired(&mut self) -> Option<Timer<GossipId>> {
+impl SwimRuntime {
+    fn pop_expired_timer(&mut self) -> Option<Timer<GossipId>> {
         let entry = self.timers.first_entry()?;
         (entry.key().0 <= self.now).then(|| entry.remove())
     }
@@ -460,16 +471,16 @@ impl Host {
     }
 
     /// Sets the liveness, and returns the change if there is one.
-    fn set_liveness(&mut self, liveness: Liveness, has_restarted: bool) -> Option<Change> {
+    fn set_liveness(&mut self, liveness: Liveness, has_restarted: bool) -> Option<LivenessChange> {
         let previous = mem::replace(&mut self.liveness, liveness);
         let has_returned =
             liveness != Liveness::Dead && (has_restarted || previous == Liveness::Dead);
-        let change = Change { host: self.id.host(), liveness, has_returned };
+        let change = LivenessChange { host: self.id.host(), liveness, has_returned };
         (previous != liveness || has_returned).then_some(change)
     }
 }
 
-fn config() -> Config {
+fn swim_config() -> Config {
     let gossip = PeriodicParams { frequency: GOSSIP_INTERVAL, num_members: FANOUT };
     Config {
         probe_period: PROBE_INTERVAL,

@@ -25,13 +25,13 @@ struct World {
     /// Orders events with the same time.
     serial: u64,
     /// The message loss, per thousand.
-    loss: u32,
+    loss_per_mille: u32,
     partitioned: BTreeSet<HostId>,
     /// All messages from the first host to the second are lost.
     broken_path: Option<(HostId, HostId)>,
     /// Each liveness change, with its time and the host that observed it.
-    changes_seen: Vec<(Duration, HostId, Change)>,
-    sent: u64,
+    changes_seen: Vec<(Duration, HostId, LivenessChange)>,
+    messages_sent: u64,
     wakeups: u64,
 }
 
@@ -49,9 +49,9 @@ enum Event {
 
 impl World {
     /// A cluster of hosts that all consider each other alive. `run` is the seed.
-    fn new(run: u64, host_count: u64, loss: u32) -> Self {
+    fn new(run: u64, host_count: u64, loss_per_mille: u32) -> Self {
         seed(run);
-        let mut world = Self { loss, ..Self::default() };
+        let mut world = Self { loss_per_mille, ..Self::default() };
         let ids: BTreeSet<_> = (1..=host_count).map(HostId).collect();
         for &id in &ids {
             // The hosts start at different times.
@@ -62,10 +62,10 @@ impl World {
             detector.set_slow_probing(host_count >= 19 && id.0 > host_count - 3);
             let peers = ids.iter().filter(|&&other| other != id);
             let peers = peers.map(|&other| Member::alive(GossipId::new(other, FIRST_BOOT_EPOCH)));
-            detector.foca.apply_many(peers, false, &mut detector.effects).unwrap();
+            detector.foca.apply_many(peers, false, &mut detector.runtime).unwrap();
             detector.finish_step();
             detector.changes();
-            world.put(id, detector);
+            world.add_host(id, detector);
         }
         world
     }
@@ -74,25 +74,25 @@ impl World {
         let mut detector = Detector::new(id, boot_epoch, self.now);
         let ids = self.hosts.keys().copied().chain([id]).collect();
         detector.set_members(&ids, self.now);
-        self.put(id, detector);
+        self.add_host(id, detector);
     }
 
-    fn put(&mut self, id: HostId, detector: Detector) {
+    fn add_host(&mut self, id: HostId, detector: Detector) {
         let (stalled_until, socket_queue) = Default::default();
         self.hosts.insert(id, SimulatedHost { detector, stalled_until, socket_queue });
         self.flush(id);
     }
 
     /// Stalls a host. `Duration::MAX` stops it permanently.
-    fn stop(&mut self, id: HostId, time: Duration) {
+    fn stall_host(&mut self, id: HostId, time: Duration) {
         let now = self.now;
         self.hosts.entry(id).and_modify(|host| host.stalled_until = now.saturating_add(time));
         if time != Duration::MAX {
-            self.add(now + time, Event::Wake(id));
+            self.schedule(now + time, Event::Wake(id));
         }
     }
 
-    fn add(&mut self, time: Duration, event: Event) {
+    fn schedule(&mut self, time: Duration, event: Event) {
         self.serial += 1;
         self.events.insert((time, self.serial), event);
     }
@@ -117,7 +117,7 @@ impl World {
         {
             host.socket_queue.push_back(message);
         }
-        if is_stalled || host.socket_queue.is_empty() && host.detector.due() > now {
+        if is_stalled || host.socket_queue.is_empty() && host.detector.next_deadline() > now {
             return;
         }
         self.wakeups += 1;
@@ -131,36 +131,38 @@ impl World {
     /// Delivers a host's messages, records its changes and schedules its timer.
     fn flush(&mut self, id: HostId) {
         let detector = &mut self.hosts.get_mut(&id).unwrap().detector;
-        let (sent, changes, due) = (detector.take_outgoing(), detector.changes(), detector.due());
+        let (outgoing, changes, due) =
+            (detector.take_outgoing(), detector.changes(), detector.next_deadline());
         self.changes_seen.extend(changes.into_iter().map(|change| (self.now, id, change)));
-        self.add(due.max(self.now), Event::Wake(id));
-        for (to, message) in sent {
+        self.schedule(due.max(self.now), Event::Wake(id));
+        for (to, message) in outgoing {
             assert!(message.len() <= MAX_MESSAGE_BYTES);
-            self.sent += 1;
-            let is_cut = self.partitioned.contains(&id) != self.partitioned.contains(&to)
+            self.messages_sent += 1;
+            let is_path_blocked = self.partitioned.contains(&id) != self.partitioned.contains(&to)
                 || self.broken_path == Some((id, to));
-            if !is_cut && Random.gen_range(0..1_000) >= self.loss {
+            if !is_path_blocked && Random.gen_range(0..1_000) >= self.loss_per_mille {
                 let latency = Duration::from_micros(Random.gen_range(LATENCY_US));
-                self.add(self.now + latency, Event::Arrival(to, message));
+                self.schedule(self.now + latency, Event::Arrival(to, message));
             }
         }
     }
 
     /// For each observing host, the delay from `since` until it first saw `host` with this liveness.
     fn detection_times(&self, host: HostId, liveness: Liveness, since: Duration) -> Vec<Duration> {
-        let mut times_seen = BTreeMap::new();
+        let mut detection_delays = BTreeMap::new();
         for (time, observer, change) in &self.changes_seen {
             if *time >= since && change.host == host && change.liveness == liveness {
-                times_seen.entry(*observer).or_insert(*time - since);
+                detection_delays.entry(*observer).or_insert(*time - since);
             }
         }
-        times_seen.into_values().collect()
+        detection_delays.into_values().collect()
     }
 
     /// Whether no host was declared dead or had to take a new boot epoch.
     fn has_no_false_deaths(&self) -> bool {
-        let is_lost = |change: &Change| change.liveness == Liveness::Dead || change.has_returned;
-        !self.changes_seen.iter().any(|(_, _, change)| is_lost(change))
+        let is_false_death =
+            |change: &LivenessChange| change.liveness == Liveness::Dead || change.has_returned;
+        !self.changes_seen.iter().any(|(_, _, change)| is_false_death(change))
     }
 
     fn count(&self, liveness: Liveness) -> usize {
@@ -174,23 +176,31 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
     for run in seeds {
         let mut world = World::new(run, host_count, 10);
         world.advance(SECOND);
-        let deaths = (1..=dead_count).map(HostId).map(|id| {
+        let stop_times = (1..=dead_count).map(HostId).map(|id| {
             world.advance(Duration::from_micros(Random.gen_range(0..400_000)));
-            world.stop(id, Duration::MAX);
+            world.stall_host(id, Duration::MAX);
             (id, world.now)
         });
-        let deaths: Vec<_> = deaths.collect();
+        let stop_times: Vec<_> = stop_times.collect();
         world.advance(10 * SECOND);
-        for (id, died_at) in deaths {
-            let mut times_seen = world.detection_times(id, Liveness::Dead, died_at);
-            times_seen.sort();
+        for (id, died_at) in stop_times {
+            let mut detection_delays = world.detection_times(id, Liveness::Dead, died_at);
+            detection_delays.sort();
             let survivors = usize::try_from(host_count - dead_count).unwrap();
-            assert!(times_seen.len() >= survivors, "seed {run}: only {} know it", times_seen.len());
-            times.push(times_seen[survivors - 1]);
+            assert!(
+                detection_delays.len() >= survivors,
+                "seed {run}: only {} know it",
+                detection_delays.len()
+            );
+            times.push(detection_delays[survivors - 1]);
         }
-        let is_false = |(_, _, change): &&(_, _, Change)| change.host.0 > dead_count;
-        let mistakes = world.changes_seen.iter().filter(is_false);
-        assert_eq!(mistakes.filter(|(_, _, change)| change.liveness == Liveness::Dead).count(), 0);
+        let is_about_survivor =
+            |(_, _, change): &&(_, _, LivenessChange)| change.host.0 > dead_count;
+        let false_reports = world.changes_seen.iter().filter(is_about_survivor);
+        assert_eq!(
+            false_reports.filter(|(_, _, change)| change.liveness == Liveness::Dead).count(),
+            0
+        );
     }
     times
 }
@@ -207,10 +217,12 @@ fn assert_p99_below(limit: Duration, label: &str, mut times: Vec<Duration>) {
 /// `HEDDLE_HOSTS` sets the size of the large cluster. A thousand hosts take minutes without optimisation.
 #[test]
 fn dead_host_is_detected_by_all_within_five_seconds() {
-    let large = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
-    let small = [(2, 1, 300), (3, 1, 300), (12, 2, 200), (19, 2, 100), (67, 5, 8)];
-    let small = small.map(|(hosts, dead, runs)| (hosts, dead, seeds(runs)));
-    for (hosts, dead, seeds) in small.into_iter().chain([(large, large / 20, 0..1)]) {
+    let large_host_count = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
+    let small_clusters = [(2, 1, 300), (3, 1, 300), (12, 2, 200), (19, 2, 100), (67, 5, 8)];
+    let small_clusters = small_clusters.map(|(hosts, dead, runs)| (hosts, dead, seeds(runs)));
+    for (hosts, dead, seeds) in
+        small_clusters.into_iter().chain([(large_host_count, large_host_count / 20, 0..1)])
+    {
         let times = death_detection_times(hosts, dead, seeds);
         assert_p99_below(5 * SECOND, &format!("a dead host of {hosts} is known to all"), times);
     }
@@ -233,24 +245,26 @@ fn idle_hosts_wake_only_for_probes() {
 }
 
 #[test]
-fn two_second_stall_causes_no_false_death() {
-    let mut suspected = 0;
+fn host_that_stalls_for_two_seconds_is_not_declared_dead() {
+    let mut suspicion_count = 0;
     for (hosts, runs) in [(2, 100), (3, 100), (12, 90), (19, 10)] {
         for run in 0..runs {
             let mut world = World::new(run, hosts, 10);
             world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
-            world.stop(HostId(1), 2 * SECOND);
+            world.stall_host(HostId(1), 2 * SECOND);
             world.advance(8 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
-            suspected += usize::from(world.count(Liveness::Suspect) > 0);
+            suspicion_count += usize::from(world.count(Liveness::Suspect) > 0);
         }
     }
-    println!("figure: 300 hosts that stopped for 2 s: {suspected} suspected, none declared dead");
-    assert!(suspected > 290, "the stalls go undetected");
+    println!(
+        "figure: 300 hosts that stopped for 2 s: {suspicion_count} suspected, none declared dead"
+    );
+    assert!(suspicion_count > 290, "the stalls go undetected");
 }
 
 #[test]
-fn two_second_partition_causes_no_false_death() {
+fn host_partitioned_for_two_seconds_is_not_declared_dead() {
     for hosts in [2, 3, 12] {
         for run in seeds(100) {
             let mut world = World::new(run, hosts, 10);
@@ -261,24 +275,28 @@ fn two_second_partition_causes_no_false_death() {
             world.advance(6 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
             // Refutations must not trigger a storm of further refutations.
-            assert!(world.sent < hosts * 9 * 100, "{hosts} hosts: {} messages", world.sent);
+            assert!(
+                world.messages_sent < hosts * 9 * 100,
+                "{hosts} hosts: {} messages",
+                world.messages_sent
+            );
         }
     }
 }
 
 #[test]
 fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
-    for (hosts, loss) in [(3, 0), (12, 10)] {
-        let round = PROBE_INTERVAL * u32::try_from(hosts).unwrap();
+    for (hosts, loss_per_mille) in [(3, 0), (12, 10)] {
+        let probe_cycle = PROBE_INTERVAL * u32::try_from(hosts).unwrap();
         for run in 0..20 {
-            let mut world = World::new(run, hosts, loss);
+            let mut world = World::new(run, hosts, loss_per_mille);
             world.hosts.get_mut(&HostId(1)).unwrap().detector.set_slow_probing(hosts > 3);
             let pairs = [[1, 2], [2, 1], [3, 1], [1, 3]].map(|pair| pair.map(HostId));
             let liveness =
                 |world: &World| pairs.map(|[by, of]| world.hosts[&by].detector.hosts[&of].liveness);
             world.advance(SECOND);
             world.broken_path = Some((HostId(1), HostId(2)));
-            world.advance(2 * round + 2 * SECOND);
+            world.advance(2 * probe_cycle + 2 * SECOND);
             let (suspect, alive) = (Liveness::Suspect, Liveness::Alive);
             for _ in 0..10 {
                 assert_eq!(liveness(&world), [suspect, suspect, alive, alive], "seed {run}");
@@ -293,7 +311,7 @@ fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
 }
 
 #[test]
-fn cpu_starvation_causes_no_false_death() {
+fn cpu_starved_hosts_are_not_declared_dead() {
     for run in seeds(20) {
         let mut world = World::new(run, 12, 10);
         // Two hosts are starved of CPU, and the others stall occasionally.
@@ -302,7 +320,7 @@ fn cpu_starvation_causes_no_false_death() {
             let id =
                 if Random.r#gen() { 1 + Random.gen_range(0..2) } else { Random.gen_range(1..=12) };
             if world.hosts[&HostId(id)].stalled_until <= world.now {
-                world.stop(HostId(id), Duration::from_millis(Random.gen_range(0..1_500)));
+                world.stall_host(HostId(id), Duration::from_millis(Random.gen_range(0..1_500)));
             }
         }
         assert!(world.has_no_false_deaths(), "seed {run}");
@@ -310,7 +328,7 @@ fn cpu_starvation_causes_no_false_death() {
 }
 
 #[test]
-fn twenty_percent_loss_causes_no_false_death() {
+fn no_host_is_declared_dead_at_twenty_percent_packet_loss() {
     for hosts in [2, 3, 12] {
         let (mut suspected, minutes) = (0, seeds(20).count());
         for run in seeds(20) {
@@ -330,17 +348,17 @@ fn restarted_host_is_seen_alive_within_a_second() {
     let mut times = Vec::new();
     for run in 0..50 {
         let mut world = World::new(run, 12, 10);
-        world.stop(HostId(1), Duration::MAX);
+        world.stall_host(HostId(1), Duration::MAX);
         world.advance(10 * SECOND);
         let restarted_at = world.now;
         // If the host's clock was set back, it restarts with a lower boot epoch than its peers remember.
         let boot_epoch = run % 3 * FIRST_BOOT_EPOCH;
         world.start(HostId(1), boot_epoch);
         world.advance(3 * SECOND);
-        let times_seen = world.detection_times(HostId(1), Liveness::Alive, restarted_at);
-        assert_eq!(times_seen.len(), 11, "seed {run}");
-        times.extend(times_seen);
-        assert_eq!(world.hosts[&HostId(1)].detector.alive(), 11, "seed {run}");
+        let detection_delays = world.detection_times(HostId(1), Liveness::Alive, restarted_at);
+        assert_eq!(detection_delays.len(), 11, "seed {run}");
+        times.extend(detection_delays);
+        assert_eq!(world.hosts[&HostId(1)].detector.alive_count(), 11, "seed {run}");
     }
     assert_p99_below(SECOND, "a host that starts again is alive for each other one", times);
 }
@@ -354,14 +372,14 @@ fn hosts_are_seen_alive_after_a_partition_heals() {
         world.advance(10 * SECOND);
         for (id, host) in &world.hosts {
             let peer_count = if world.partitioned.contains(id) { 4 } else { 6 };
-            assert_eq!(host.detector.alive(), peer_count, "{id}, seed {run}");
+            assert_eq!(host.detector.alive_count(), peer_count, "{id}, seed {run}");
         }
         world.partitioned.clear();
-        let healed = world.now;
+        let healed_at = world.now;
         world.advance(5 * SECOND);
-        assert!(world.hosts.values().all(|host| host.detector.alive() == 11), "seed {run}");
-        let times_seen = |id| world.detection_times(HostId(id), Liveness::Alive, healed);
-        times.extend((1..=12).flat_map(times_seen));
+        assert!(world.hosts.values().all(|host| host.detector.alive_count() == 11), "seed {run}");
+        let detection_delays = |id| world.detection_times(HostId(id), Liveness::Alive, healed_at);
+        times.extend((1..=12).flat_map(detection_delays));
     }
     assert_p99_below(3 * SECOND, "after a partition, a host is alive for each other one", times);
 }

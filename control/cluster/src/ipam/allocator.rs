@@ -37,7 +37,7 @@ const FREE_SPACE_DIVISOR: u128 = 16;
 /// The pseudo-host that owns gateways, reserved addresses and the ports of the cluster's services.
 const RESERVED_OWNER: HostId = HostId(0);
 
-pub(crate) type Outcome = Result<Grant, AllocError>;
+pub(crate) type AllocResult = Result<Grant, AllocError>;
 
 /// All cluster-wide allocations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub struct Allocations {
     vnis: RangeAllocator<String>,
     next_vni: u128,
     /// Keyed by the protocol number shifted left by 16 bits, plus the port.
-    ports: RangeAllocator<Publisher>,
+    ports: RangeAllocator<PortOwner>,
     next_port: u128,
 }
 
@@ -87,7 +87,7 @@ struct Subnet {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Publisher {
+struct PortOwner {
     host: HostId,
     service: String,
     #[serde(default)]
@@ -132,7 +132,7 @@ impl Allocations {
         underlay: &[IpAddr],
         now: Duration,
     ) -> Result<Grant, AllocError> {
-        if !self.has_room_for(&op, now) {
+        if !self.is_within_limits(&op, now) {
             return Err(AllocError::TooMuch);
         }
         match op {
@@ -141,7 +141,7 @@ impl Allocations {
             AllocRequest::Attend { .. } => Ok(Grant::Done),
             AllocRequest::CreateNetwork { name, subnets, vni, settings } => {
                 let subnets = self.new_subnets(&name, subnets, underlay, now)?;
-                let vni = self.take_vni(&name, vni, now)?;
+                let vni = self.allocate_vni(&name, vni, now)?;
                 let network = Network { vni, subnets, settings };
                 let definition = network.definition(&name);
                 self.networks.insert(name, network);
@@ -151,26 +151,26 @@ impl Allocations {
             AllocRequest::Lease { network, v6 } => self.lease(network, v6, host, now),
             AllocRequest::Claim { network, address } => {
                 let subnet = self.subnet_of(&network, address)?;
-                let number = number(address);
+                let number = to_number(address);
                 // If the address is in a quarantined block that this host released, the host gets the whole block back.
                 let block = subnet.blocks.resting(number, &host).unwrap_or((number, number));
                 match subnet.blocks.claim(block, host, now) {
-                    Ok(()) => Ok(addresses(network, block)),
+                    Ok(()) => Ok(address_grant(network, block)),
                     Err(host) => Err(AllocError::Taken { network, address, host }),
                 }
             }
             AllocRequest::Return { network, first } => {
                 let until = now + self.settings.rest;
                 let subnet = self.subnet_of(&network, first)?;
-                let was_held = subnet.blocks.release(number(first), &host, until);
+                let was_held = subnet.blocks.release(to_number(first), &host, until);
                 if was_held { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
             }
             AllocRequest::Publish { protocol, port, service, network } => {
-                self.publish(protocol, port, Publisher { host, service, network }, now)
+                self.publish(protocol, port, PortOwner { host, service, network }, now)
             }
             AllocRequest::Unpublish { protocol, port, service } => {
                 let key = port_key(protocol, port);
-                let is_holder = |entry: &&Publisher| entry.host == host && entry.service == service;
+                let is_holder = |entry: &&PortOwner| entry.host == host && entry.service == service;
                 let holder = self.ports.holder(key).filter(is_holder).cloned();
                 let was_held = holder.is_some_and(|holder| self.ports.release(key, &holder, now));
                 if was_held { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
@@ -182,7 +182,7 @@ impl Allocations {
     pub fn held_by(&self, host: HostId) -> Vec<Grant> {
         let held_blocks = self.networks.iter().flat_map(|(name, network)| {
             let blocks = network.held_blocks().filter(|(_, holder)| **holder == host);
-            blocks.map(|(range, _)| addresses(name.clone(), range))
+            blocks.map(|(range, _)| address_grant(name.clone(), range))
         });
         let ports = self.ports.held().filter(|(_, publisher)| publisher.host == host);
         held_blocks.chain(ports.map(|((key, _), publisher)| port_grant(key, publisher))).collect()
@@ -198,10 +198,10 @@ impl Allocations {
     }
 
     /// Leases a block from the first subnet of an IP version that has one.
-    fn lease(&mut self, name: String, v6: bool, host: HostId, now: Duration) -> Outcome {
+    fn lease(&mut self, name: String, v6: bool, host: HostId, now: Duration) -> AllocResult {
         let subnets = self.network_mut(&name)?.subnets.iter_mut();
         let subnets = subnets.filter(|subnet| subnet.prefix.addr().is_ipv6() == v6);
-        let mut result = Err(outside_subnets(&name, ip_version(v6)));
+        let mut result = Err(outside_subnets_error(&name, ip_version(v6)));
         for subnet in subnets {
             result = subnet.lease(name.clone(), host, now);
             if result.is_ok() {
@@ -218,7 +218,7 @@ impl Allocations {
     fn subnet_of(&mut self, network: &str, address: IpAddr) -> Result<&mut Subnet, AllocError> {
         let mut subnets = self.network_mut(network)?.subnets.iter_mut();
         let subnet = subnets.find(|subnet| subnet.prefix.contains(&address));
-        subnet.ok_or_else(|| outside_subnets(network, address))
+        subnet.ok_or_else(|| outside_subnets_error(network, address))
     }
 
     fn subnets(&self) -> impl Iterator<Item = &Subnet> {
@@ -238,7 +238,12 @@ impl Allocations {
         Ok(Grant::Done)
     }
 
-    fn take_vni(&mut self, name: &str, vni: Option<u32>, now: Duration) -> Result<u32, AllocError> {
+    fn allocate_vni(
+        &mut self,
+        name: &str,
+        vni: Option<u32>,
+        now: Duration,
+    ) -> Result<u32, AllocError> {
         let holder = name.to_owned();
         let Some(vni) = vni else {
             let range = (FIRST_VNI, LAST_VNI);
@@ -278,10 +283,10 @@ impl Allocations {
                 SubnetRequest::V6 => self.choose_subnet(true, underlay, &subnets)?,
                 SubnetRequest::Given { prefix, range, kept } => {
                     if let Some(address) = kept.iter().find(|address| !prefix.contains(*address)) {
-                        return Err(outside_subnets(name, address));
+                        return Err(outside_subnets_error(name, address));
                     }
                     if let Some(range) = range.filter(|range| !prefix.contains(range)) {
-                        return Err(outside_subnets(name, range));
+                        return Err(outside_subnets_error(name, range));
                     }
                     Subnet::new(prefix, range, &kept, now)
                 }
@@ -298,12 +303,12 @@ impl Allocations {
         underlay: &[IpAddr],
         chosen: &[Subnet],
     ) -> Result<Subnet, AllocError> {
-        let used_ranges = self.subnets().chain(chosen).map(|subnet| range(&subnet.prefix));
-        let hosts = underlay.iter().map(|address| (number(*address), number(*address)));
+        let used_ranges = self.subnets().chain(chosen).map(|subnet| prefix_range(&subnet.prefix));
+        let hosts = underlay.iter().map(|address| (to_number(*address), to_number(*address)));
         let mut used_ranges: Vec<Range> = used_ranges.chain(hosts).collect();
         used_ranges.sort_unstable();
         let pools = || self.settings.pools.iter().filter(|pool| pool.base.addr().is_ipv6() == v6);
-        let free_prefix = pools().find_map(|pool| pool.free(&used_ranges));
+        let free_prefix = pools().find_map(|pool| pool.first_free_subnet(&used_ranges));
         if let Some(prefix) = free_prefix {
             return Ok(Subnet::new(prefix, None, &[], Duration::ZERO));
         }
@@ -316,13 +321,13 @@ impl Allocations {
         &mut self,
         protocol: u8,
         port: Option<u16>,
-        publisher: Publisher,
+        publisher: PortOwner,
         now: Duration,
-    ) -> Outcome {
+    ) -> AllocResult {
         let key = if let Some(port) = port {
             let key = port_key(protocol, port);
             // A service that has moved to another network keeps its port.
-            let has_moved = |old: &&Publisher| {
+            let has_moved = |old: &&PortOwner| {
                 (old.host, &old.service) == (publisher.host, &publisher.service)
                     && **old != publisher
             };
@@ -330,7 +335,7 @@ impl Allocations {
                 self.ports.release(key, &old, now);
             }
             let result = self.ports.claim((key, key), publisher.clone(), now);
-            result.map_err(|holder| holder.conflict(port))?;
+            result.map_err(|holder| holder.port_taken_error(port))?;
             key
         } else {
             let keys = (port_key(protocol, DYNAMIC_PORTS.0), port_key(protocol, DYNAMIC_PORTS.1));
@@ -343,8 +348,8 @@ impl Allocations {
     }
 }
 
-impl Publisher {
-    fn conflict(&self, port: u16) -> AllocError {
+impl PortOwner {
+    fn port_taken_error(&self, port: u16) -> AllocError {
         AllocError::PortTaken { port, service: self.service.clone(), host: self.host }
     }
 }
@@ -369,10 +374,10 @@ impl Pool {
     }
 
     /// The first subnet that overlaps none of the sorted `taken` ranges.
-    fn free(&self, taken: &[Range]) -> Option<IpNet> {
-        let (mut first, last) = range(&self.base);
-        let bits = u32::from(self.base.max_prefix_len().checked_sub(self.length)?);
-        let span = 1_u128.checked_shl(bits)? - 1;
+    fn first_free_subnet(&self, taken: &[Range]) -> Option<IpNet> {
+        let (mut first, last) = prefix_range(&self.base);
+        let host_bits = u32::from(self.base.max_prefix_len().checked_sub(self.length)?);
+        let span = 1_u128.checked_shl(host_bits)? - 1;
         for (start, end) in taken {
             if *start > first + span {
                 break;
@@ -390,27 +395,29 @@ impl Subnet {
     /// Creates a subnet and reserves its first address and, in IPv4, its broadcast address (RFC 1122, 3.2.1.3; RFC 4291, 2.6.1).
     fn new(prefix: IpNet, auto_range: Option<IpNet>, reserved: &[IpAddr], now: Duration) -> Self {
         let prefix = prefix.trunc();
-        let (first, last) = range(&prefix);
+        let (first, last) = prefix_range(&prefix);
         let mut blocks = RangeAllocator::default();
-        let has_ends = last - first > 1;
-        let ends = [Some(first), prefix.addr().is_ipv4().then_some(last)];
-        let ends = ends.into_iter().flatten().filter(|_| has_ends);
-        let gateway = reserved.is_empty().then_some(first + u128::from(has_ends));
-        for key in ends.chain(gateway).chain(reserved.iter().map(|address| number(*address))) {
+        let has_reserved_ends = last - first > 1;
+        let reserved_ends = [Some(first), prefix.addr().is_ipv4().then_some(last)];
+        let reserved_ends = reserved_ends.into_iter().flatten().filter(|_| has_reserved_ends);
+        let gateway = reserved.is_empty().then_some(first + u128::from(has_reserved_ends));
+        for key in
+            reserved_ends.chain(gateway).chain(reserved.iter().map(|address| to_number(*address)))
+        {
             // An address may be reserved twice.
             let _ = blocks.claim((key, key), RESERVED_OWNER, now);
         }
-        let range = auto_range.as_ref().map_or((first, last), range);
+        let range = auto_range.as_ref().map_or((first, last), prefix_range);
         Self { prefix, range, blocks, next: 0 }
     }
 
     /// Leases the next free block, or a smaller one if few addresses are left.
     fn lease(&mut self, network: String, host: HostId, now: Duration) -> Result<Grant, AllocError> {
         let span = self.range.1 - self.range.0;
-        let bits = u128::BITS - span.leading_zeros();
+        let host_bits = u128::BITS - span.leading_zeros();
         let free_count = span.saturating_add(1).saturating_sub(self.blocks.taken(self.range));
         let max_bits = (free_count / FREE_SPACE_DIVISOR).max(1).ilog2().min(MAX_BLOCK_BITS);
-        let mut sizes = (0..=bits.saturating_sub(BLOCK_FRACTION_BITS).min(max_bits)).rev();
+        let mut sizes = (0..=host_bits.saturating_sub(BLOCK_FRACTION_BITS).min(max_bits)).rev();
         let block =
             sizes.find_map(|bits| self.blocks.take(self.range, self.next, 1 << bits, host, now));
         let Some(block) = block else {
@@ -422,11 +429,11 @@ impl Subnet {
             });
         };
         self.next = block.1.saturating_add(1);
-        Ok(addresses(network, block))
+        Ok(address_grant(network, block))
     }
 }
 
-fn outside_subnets(network: &str, requested: impl ToString) -> AllocError {
+fn outside_subnets_error(network: &str, requested: impl ToString) -> AllocError {
     AllocError::OutsideSubnets { network: network.to_owned(), wanted: requested.to_string() }
 }
 
@@ -434,11 +441,11 @@ fn ip_version(v6: bool) -> &'static str {
     if v6 { "IPv6" } else { "IPv4" }
 }
 
-fn addresses(network: String, (first, last): Range) -> Grant {
+fn address_grant(network: String, (first, last): Range) -> Grant {
     Grant::Addresses { network, first: address(first), last: address(last) }
 }
 
-fn port_grant(key: u128, Publisher { service, network, .. }: &Publisher) -> Grant {
+fn port_grant(key: u128, PortOwner { service, network, .. }: &PortOwner) -> Grant {
     let [.., protocol, high, low] = key.to_be_bytes();
     let port = u16::from_be_bytes([high, low]);
     Grant::Port { protocol, port, service: service.clone(), network: network.clone() }
@@ -448,11 +455,11 @@ fn port_key(protocol: u8, port: u16) -> u128 {
     u128::from(protocol) << 16 | u128::from(port)
 }
 
-fn range(prefix: &IpNet) -> Range {
-    (number(prefix.network()), number(prefix.broadcast()))
+fn prefix_range(prefix: &IpNet) -> Range {
+    (to_number(prefix.network()), to_number(prefix.broadcast()))
 }
 
-fn number(address: IpAddr) -> u128 {
+fn to_number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
         IpAddr::V6(address) => address.to_bits(),

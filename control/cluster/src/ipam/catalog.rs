@@ -122,17 +122,17 @@ impl SwarmObject {
 impl CatalogChange {
     /// Encodes this change as an allocation request for the managers.
     pub fn to_request(&self) -> AllocRequest {
-        let (name, settings) = (CHANGE_NAME.to_owned(), encode(self));
+        let (name, settings) = (CHANGE_REQUEST_NAME.to_owned(), encode(self));
         AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings }
     }
 
     /// Decodes the catalog change in an allocation request; `None` for an ordinary request.
-    pub(crate) fn of(request: &AllocRequest) -> Option<Self> {
+    pub(crate) fn from_request(request: &AllocRequest) -> Option<Self> {
         let AllocRequest::CreateNetwork { name, subnets: None, settings, .. } = request else {
             return None;
         };
-        let is_envelope = name == CHANGE_NAME && settings.len() <= MAX_CHANGE_BYTES;
-        is_envelope.then(|| serde_json::from_str(settings).ok()).flatten()
+        let is_catalog_change = name == CHANGE_REQUEST_NAME && settings.len() <= MAX_CHANGE_BYTES;
+        is_catalog_change.then(|| serde_json::from_str(settings).ok()).flatten()
     }
 
     /// Whether the change is within the limits for a log entry.
@@ -149,13 +149,13 @@ impl CatalogChange {
 
 impl CatalogEntry {
     /// Whether this element of a cluster view's `networks` is an encoded catalog entry instead of a real network.
-    pub fn is_in(envelope: &NetworkDefinition) -> bool {
-        envelope.name.starts_with('/')
+    pub fn is_in(definition: &NetworkDefinition) -> bool {
+        definition.name.starts_with('/')
     }
 
     /// Decodes the catalog entry in a pseudo-network; `None` for a real network, or for an entry from a later version.
-    pub fn of(envelope: &NetworkDefinition) -> Option<Self> {
-        Self::is_in(envelope).then(|| serde_json::from_str(&envelope.settings).ok()).flatten()
+    pub fn of(definition: &NetworkDefinition) -> Option<Self> {
+        Self::is_in(definition).then(|| serde_json::from_str(&definition.settings).ok()).flatten()
     }
 
     /// Encodes this entry as a pseudo-network, for the `networks` of a cluster view.
@@ -182,7 +182,7 @@ impl Catalog {
             CatalogChange::PutService { service, expected } => {
                 let old = self.services.get(&service.name);
                 check_revision(old.map(|old| old.revision), expected)?;
-                self.check_room(&service)?;
+                self.check_size_limit(&service)?;
                 allocations.move_service_ports(old, Some(&service), now)?;
                 let service = ServiceDefinition { revision, ..service };
                 self.services.insert(service.name.clone(), service);
@@ -230,7 +230,7 @@ impl Catalog {
         revisions.chain(self.networks.values().copied()).max().unwrap_or_default()
     }
 
-    pub(crate) fn envelopes(&self) -> impl Iterator<Item = NetworkDefinition> {
+    pub(crate) fn pseudo_networks(&self) -> impl Iterator<Item = NetworkDefinition> {
         let services = self.services.values().cloned().map(CatalogEntry::Service);
         let nodes = self.nodes.iter().map(|(host, node)| CatalogEntry::Node(*host, node.clone()));
         let networks = self.networks.iter();
@@ -238,7 +238,7 @@ impl Catalog {
         services.chain(nodes).chain(networks).map(|entry| entry.to_envelope())
     }
 
-    pub(crate) fn is_bound(&self, host: HostId, node: &SwarmObject) -> bool {
+    pub(crate) fn is_on_swarm_node(&self, host: HostId, node: &SwarmObject) -> bool {
         self.nodes.get(&host) == Some(node)
     }
 
@@ -254,7 +254,7 @@ impl Catalog {
         self.networks.remove(name);
     }
 
-    fn check_room(&self, new: &ServiceDefinition) -> Result<(), AllocError> {
+    fn check_size_limit(&self, new: &ServiceDefinition) -> Result<(), AllocError> {
         let services = self.services.values().filter(|other| other.name != new.name);
         let bytes: usize = services.chain([new]).map(encoded_bytes).sum();
         if bytes <= MAX_TOTAL_BYTES { Ok(()) } else { Err(AllocError::TooMuch) }
@@ -267,14 +267,14 @@ fn check_revision(actual: Option<u64>, expected: Option<u64>) -> Result<(), Allo
 
 /// An upper bound of a service's size in a view, where its strings are escaped twice.
 fn encoded_bytes(service: &ServiceDefinition) -> usize {
-    let width = |byte| match byte {
+    let escaped_len = |byte| match byte {
         b'"' | b'\\' => 4,
         ..b' ' => 7,
         _ => 1,
     };
     let ids = service.swarm.iter().flat_map(|object| [&object.swarm, &object.id]);
     let text_bytes: usize =
-        ids.chain([&service.body]).flat_map(|text| text.bytes()).map(width).sum();
+        ids.chain([&service.body]).flat_map(|text| text.bytes()).map(escaped_len).sum();
     ENTRY_OVERHEAD_BYTES + text_bytes + service.ports.len() * "[255,65535],".len()
 }
 
@@ -283,7 +283,7 @@ fn encode(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-const CHANGE_NAME: &str = "/catalog";
+const CHANGE_REQUEST_NAME: &str = "/catalog";
 /// The size limit of one encoded change. It fits a service with the maximum number of backends.
 const MAX_CHANGE_BYTES: usize = 256 << 10;
 /// The size limit of all services. Together with the networks' settings, a full cluster view then fits into one RPC response.

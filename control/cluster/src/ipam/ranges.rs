@@ -46,8 +46,10 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         now: Duration,
     ) -> Option<Range> {
         self.expire(now);
-        let tail = (from.max(within.0), within.1);
-        let first = self.gap(tail, size).or_else(|| self.gap(within, size))?;
+        let search_range = (from.max(within.0), within.1);
+        let first = self
+            .find_free_block(search_range, size)
+            .or_else(|| self.find_free_block(within, size))?;
         let range = (first, first + (size - 1));
         self.blocks.insert(first, Block { last: range.1, holder, quarantined_until: None });
         Some(range)
@@ -57,7 +59,7 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     /// The error is the holder of an overlapping block, which may be in quarantine.
     pub fn claim(&mut self, range: Range, holder: Holder, now: Duration) -> Result<(), Holder> {
         self.expire(now);
-        if let Some((first, block)) = self.last_within(range)
+        if let Some((first, block)) = self.last_overlapping(range)
             && ((first, block.last) != range || block.holder != holder)
         {
             return Err(block.holder.clone());
@@ -79,13 +81,13 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
 
     /// The current holder of a number.
     pub fn holder(&self, number: u128) -> Option<&Holder> {
-        let (_, block) = self.last_within((number, number))?;
+        let (_, block) = self.last_overlapping((number, number))?;
         block.quarantined_until.is_none().then_some(&block.holder)
     }
 
     /// The quarantined block that contains a number, if `holder` released it.
     pub fn resting(&self, number: u128, holder: &Holder) -> Option<Range> {
-        let (first, block) = self.last_within((number, number))?;
+        let (first, block) = self.last_overlapping((number, number))?;
         let is_own = block.holder == *holder && block.quarantined_until.is_some();
         is_own.then_some((first, block.last))
     }
@@ -120,7 +122,7 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
 
     /// Gives a range to a holder, and drops all blocks that overlap it.
     pub(crate) fn reassign(&mut self, range: Range, holder: Holder) {
-        while let Some((first, _)) = self.last_within(range) {
+        while let Some((first, _)) = self.last_overlapping(range) {
             if let Some(Block { quarantined_until: Some(until), .. }) = self.blocks.remove(&first) {
                 self.quarantined.remove(&(until, first));
             }
@@ -136,17 +138,17 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     }
 
     /// The start of the first free, aligned block of this size.
-    fn gap(&self, (first, last): Range, size: u128) -> Option<u128> {
+    fn find_free_block(&self, (first, last): Range, size: u128) -> Option<u128> {
         let mut first = first.checked_next_multiple_of(size)?;
         loop {
             let end = first.checked_add(size - 1).filter(|end| *end <= last)?;
-            let Some((_, block)) = self.last_within((first, end)) else { return Some(first) };
+            let Some((_, block)) = self.last_overlapping((first, end)) else { return Some(first) };
             first = block.last.checked_add(1)?.checked_next_multiple_of(size)?;
         }
     }
 
     /// The last block that overlaps a range.
-    fn last_within(&self, (first, last): Range) -> Option<(u128, &Block<Holder>)> {
+    fn last_overlapping(&self, (first, last): Range) -> Option<(u128, &Block<Holder>)> {
         let (start, block) = self.blocks.range(..=last).next_back()?;
         (block.last >= first).then_some((*start, block))
     }
@@ -184,7 +186,7 @@ mod tests {
     proptest! {
         /// Compares the allocator with a model that tracks each number. A step takes, claims, releases or waits.
         #[test]
-        fn no_number_is_allocated_twice(
+        fn range_allocator_matches_a_reference_model_and_allocates_nothing_twice(
             steps in prop::collection::vec((0..4u8, 0..3u8, any::<[u8; 4]>()), 0..200),
         ) {
             let (mut allocator, mut model) = (RangeAllocator::default(), Model::new());
@@ -195,8 +197,8 @@ mod tests {
                     0 => {
                         let within: Range = (a.min(b).into(), a.max(b).into());
                         let (from, size) = (c.into(), 1 << (d % 5));
-                        let tail = (within.0.max(from), within.1);
-                        let first = free(&model, tail, size).or_else(|| free(&model, within, size));
+                        let search_range = (within.0.max(from), within.1);
+                        let first = free(&model, search_range, size).or_else(|| free(&model, within, size));
                         let block = allocator.take(within, from, size, holder, now);
                         prop_assert_eq!(block.map(|range| range.0), first);
                         let numbers = block.into_iter().flat_map(|(first, last)| first..=last);

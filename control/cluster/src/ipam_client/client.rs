@@ -105,7 +105,7 @@ pub(crate) struct AllocClient<T> {
     local_records: Rc<LocalRecordsWatch>,
     queue: Queue,
     /// When to fetch this host's grants from the managers again, after a grant could not be written to disk.
-    next_review: Option<Instant>,
+    next_grant_resync: Option<Instant>,
 }
 
 impl<T: AllocTransport> AllocClient<T> {
@@ -116,27 +116,27 @@ impl<T: AllocTransport> AllocClient<T> {
         ops: UnboundedReceiver<Operation>,
     ) -> Self {
         let queue = Queue { ops, backlog: VecDeque::new() };
-        Self { transport, grants, local_records, queue, next_review: None }
+        Self { transport, grants, local_records, queue, next_grant_resync: None }
     }
 
     /// Sends a host's operations and its network membership to the managers, until all senders are dropped.
     pub(crate) async fn run(mut self, host: HostId) {
         let mut sequencer = RequestSequencer::new(host, Random.next_u64());
-        let mut operation = (AllocRequest::Review, ignored_reply());
+        let mut operation = (AllocRequest::Review, discard_result());
         let mut reported_networks = None;
         loop {
             // `Review` lists this host's grants, so it is sent alone: its result would restore a block whose release is in
             // the same batch.
-            let is_alone = operation.0 == AllocRequest::Review;
-            self.put(&mut sequencer, operation);
-            while !is_alone && let Some(operation) = self.queue.take() {
-                self.put(&mut sequencer, operation);
+            let must_be_sent_alone = operation.0 == AllocRequest::Review;
+            self.enqueue(&mut sequencer, operation);
+            while !must_be_sent_alone && let Some(operation) = self.queue.take() {
+                self.enqueue(&mut sequencer, operation);
             }
             self.send_pending(&mut sequencer).await;
-            let next_review = self.next_review;
+            let next_grant_resync = self.next_grant_resync;
             operation = tokio::select! {
-                () = sleep_until(next_review.unwrap_or_else(Instant::now)), if next_review.is_some() => {
-                    (AllocRequest::Review, ignored_reply())
+                () = sleep_until(next_grant_resync.unwrap_or_else(Instant::now)), if next_grant_resync.is_some() => {
+                    (AllocRequest::Review, discard_result())
                 }
                 queued = self.queue.next() => match queued {
                     Some(queued) => queued,
@@ -144,13 +144,13 @@ impl<T: AllocTransport> AllocClient<T> {
                 },
                 networks = self.local_records.changed_networks(reported_networks.as_ref()) => {
                     reported_networks = Some(networks.clone());
-                    (AllocRequest::Attend { networks }, ignored_reply())
+                    (AllocRequest::Attend { networks }, discard_result())
                 }
             };
         }
     }
 
-    fn put(&self, sequencer: &mut RequestSequencer<GrantSender>, (op, reply_to): Operation) {
+    fn enqueue(&self, sequencer: &mut RequestSequencer<GrantSender>, (op, reply_to): Operation) {
         // An oversized operation fails here, because the managers would refuse the whole batch for it.
         if !op.is_bounded() {
             return send_result(reply_to, Err(AllocError::TooMuch.into()));
@@ -187,7 +187,7 @@ impl<T: AllocTransport> AllocClient<T> {
                     last_error = format!(": {failure}");
                     let reason = format!("{last_error}; {MAY_STILL_APPLY}");
                     for sender in sequencer.waiting() {
-                        send_result(replace(sender, ignored_reply()), Err(no_quorum(&reason)));
+                        send_result(replace(sender, discard_result()), Err(no_quorum(&reason)));
                     }
                     sleep(FAILOVER_DELAY).await;
                 }
@@ -197,11 +197,11 @@ impl<T: AllocTransport> AllocClient<T> {
 
     fn store_grant(&mut self, grant: Grant) -> Result<Grant, GrantError> {
         if let Err(error) = self.grants.change(|held| held.put(&grant)) {
-            self.next_review = Some(Instant::now() + STORE_RETRY_INTERVAL);
+            self.next_grant_resync = Some(Instant::now() + STORE_RETRY_INTERVAL);
             return Err(store_failed(&error));
         }
         if matches!(grant, Grant::All(_)) {
-            self.next_review = None;
+            self.next_grant_resync = None;
         }
         Ok(grant)
     }
@@ -213,7 +213,7 @@ fn must_be_delivered(op: &AllocRequest) -> bool {
     matches!(op, Review | Attend { .. } | Return { .. } | Unpublish { .. })
 }
 
-fn ignored_reply() -> GrantSender {
+fn discard_result() -> GrantSender {
     oneshot::channel().0
 }
 
@@ -239,13 +239,13 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::rpc::failover::try_each;
+    use crate::rpc::failover::try_each_manager;
     use crate::state::{RaftOperation, State};
     use crate::testing::{apply, publish, run_paused};
     use crate::{AddressBlock, HeldGrants};
 
     #[test]
-    fn grants_survive_a_restart() {
+    fn granted_address_blocks_survive_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let grants = GrantStore::open(directory.path().to_owned()).unwrap();
         let block = |range: [&str; 2]| {
@@ -264,27 +264,27 @@ mod tests {
     }
 
     /// Managers that are unreachable until the given time.
-    struct Unreachable(Instant, RefCell<State>);
+    struct UnreachableManagers(Instant, RefCell<State>);
 
-    impl AllocTransport for Unreachable {
+    impl AllocTransport for UnreachableManagers {
         async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
             let managers = watch::Sender::new(vec!["192.0.2.1:7946".parse().unwrap()]);
             let op = async |address| match Instant::now() < self.0 {
                 true => Err(RpcError::Silent(address)),
                 false => Ok(apply(&mut self.1.borrow_mut(), RaftOperation::Serve(request.clone()))),
             };
-            Ok(try_each(&managers, op).await?.0)
+            Ok(try_each_manager(&managers, op).await?.0)
         }
     }
 
     #[test]
-    fn queued_operation_gets_its_own_full_timeout() {
+    fn allocation_request_queued_behind_another_gets_its_own_full_timeout() {
         let directory = tempfile::tempdir().unwrap();
         let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
         run_paused(async {
             let started = Instant::now();
             let outage_end = started + MANAGER_TIMEOUT + 2 * FAILOVER_DELAY;
-            let managers = Unreachable(outage_end, RefCell::default());
+            let managers = UnreachableManagers(outage_end, RefCell::default());
             let (ops, queued) = unbounded_channel();
             let op = async |delay| {
                 sleep(delay).await;

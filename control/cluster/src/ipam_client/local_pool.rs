@@ -24,7 +24,7 @@ pub const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 pub struct PendingReleases {
     blocks: Vec<(AddressBlock, Instant)>,
     /// Counts the callers that wait for a grant: each [`PendingGrant`] holds a clone of this `Rc`.
-    waiters: Rc<()>,
+    grant_waiters: Rc<()>,
 }
 
 /// A guard held while a caller waits for an address block from the managers, so that the block is not released as unused.
@@ -44,12 +44,12 @@ impl PendingReleases {
 
     /// Registers a caller that is about to request a grant.
     pub fn wait(&self, now: Instant) -> PendingGrant {
-        PendingGrant { since: now, _registration: Rc::clone(&self.waiters) }
+        PendingGrant { since: now, _registration: Rc::clone(&self.grant_waiters) }
     }
 
     /// Whether any caller still waits for a grant. An unused block may then be meant for that caller, and must not be released.
     pub fn is_awaited(&self) -> bool {
-        Rc::strong_count(&self.waiters) > 1
+        Rc::strong_count(&self.grant_waiters) > 1
     }
 
     /// Notes that `block` was granted again, and forgets any release of it that was started before `grant` was requested.
@@ -101,13 +101,13 @@ pub fn missing(
     if let Some(&address) = requested.iter().find(|address| !is_held(address)) {
         return Some(AllocRequest::Claim { network: name.clone(), address });
     }
-    let lacks = |family: &Family| {
+    let needs_block = |family: &Family| {
         let needs_lease = assigns_automatically
             && !requested.iter().any(|address| Family::of(*address) == *family);
         let has_subnet = subnets.iter().any(|subnet| Family::of(subnet.addr()) == *family);
         needs_lease && has_subnet && ipam.left_to_choose(name, *family, now) == 0
     };
-    [Family::V4, Family::V6].into_iter().find(lacks).map(|family| lease_request(name, family))
+    [Family::V4, Family::V6].into_iter().find(needs_block).map(|family| lease_request(name, family))
 }
 
 fn lease_request(network: &str, family: Family) -> AllocRequest {

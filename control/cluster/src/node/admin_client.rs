@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::credentials::NodeCredentials;
 use super::maintenance::{Backup, MaintenanceError, Rotated};
-use super::status::Prober;
+use super::status::MemberRpc;
 use super::thread::{AdminCommand, AdminReply, Error};
 use crate::pki::certificate::der;
 use crate::pki::token::Token;
@@ -30,7 +30,7 @@ const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// can run as its own task.
 pub(crate) struct AdminClient {
     pub(crate) credentials: NodeCredentials,
-    pub(crate) prober: Prober,
+    pub(crate) member_rpc: MemberRpc,
     pub(crate) managers: ManagerClient,
 }
 
@@ -69,7 +69,7 @@ impl AdminClient {
         pending.entry(id).and_modify(|member| member.address = self.credentials.listen);
         while !pending.is_empty() && Instant::now() < deadline {
             sleep(ROTATION_POLL_INTERVAL).await;
-            let statuses = self.prober.statuses(addresses(&pending)).await;
+            let statuses = self.member_rpc.statuses(addresses(&pending)).await;
             pending.retain(|id, _| statuses.get(id).is_none_or(|peer| peer.authority != authority));
         }
         Ok(Rotated { authority, pending: pending.into_values().map(|peer| peer.name).collect() })

@@ -13,9 +13,9 @@ use config::Seed;
 use keys::Identity;
 use serde::{Deserialize, Serialize};
 
-use super::lifecycle::certified;
+use super::lifecycle::certified_key;
 use super::rpc_handler::Admission;
-use super::status::{PROBE_TIMEOUT, Prober};
+use super::status::{MemberRpc, STATUS_TIMEOUT};
 use super::thread::Error;
 use crate::epoch::Epoch;
 use crate::ipam_client::grants::read_json;
@@ -82,12 +82,12 @@ impl NodeCredentials {
     }
 
     /// An RPC client that authenticates with these credentials and trusts the cluster's CA and members.
-    pub(crate) fn prober(&self, identity: &Identity) -> Result<Prober, Error> {
-        let tls = TlsEndpoint::new(certified(&self.admission, identity)?, PROTOCOL);
+    pub(crate) fn member_rpc(&self, identity: &Identity) -> Result<MemberRpc, Error> {
+        let tls = TlsEndpoint::new(certified_key(&self.admission, identity)?, PROTOCOL);
         let trust = ClusterTrust::from(der(&self.admission.authority)?);
         trust.note_epoch(self.epoch);
         trust.set_members(self.view.identities());
-        Ok(Prober { tls, trust, timeout: PROBE_TIMEOUT })
+        Ok(MemberRpc { tls, trust, timeout: STATUS_TIMEOUT })
     }
 
     /// Reads the credentials; `None` if this host is in no cluster.

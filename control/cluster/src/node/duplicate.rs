@@ -10,7 +10,7 @@ use keys::Identity;
 use tokio::net::TcpListener;
 
 use super::credentials::NodeCredentials;
-use super::status::Prober;
+use super::status::MemberRpc;
 use crate::HostId;
 
 /// How long to wait for a duplicate at this host's registered address. A host that has moved starts this much later.
@@ -21,22 +21,26 @@ const NAT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Looks for another process with this host's identity.
 #[derive(Clone)]
 pub(crate) struct DuplicateCheck {
-    prober: Prober,
+    member_rpc: MemberRpc,
     host: HostId,
     identity: Fingerprint,
     boot_epoch: u64,
 }
 
 impl DuplicateCheck {
-    pub(crate) fn new(prober: Prober, credentials: &NodeCredentials, identity: &Identity) -> Self {
+    pub(crate) fn new(
+        member_rpc: MemberRpc,
+        credentials: &NodeCredentials,
+        identity: &Identity,
+    ) -> Self {
         let (host, boot_epoch) = (credentials.admission.host, credentials.boot_epoch);
-        let prober = Prober { timeout: TIMEOUT, ..prober };
-        Self { prober, host, identity: identity.fingerprint(), boot_epoch }
+        let member_rpc = MemberRpc { timeout: TIMEOUT, ..member_rpc };
+        Self { member_rpc, host, identity: identity.fingerprint(), boot_epoch }
     }
 
     /// Whether another process with this identity answers at an address.
-    pub(crate) async fn is_at(&self, address: SocketAddr) -> bool {
-        let Ok(peer) = self.prober.status(self.host, address).await else { return false };
+    pub(crate) async fn has_duplicate_at(&self, address: SocketAddr) -> bool {
+        let Ok(peer) = self.member_rpc.status(self.host, address).await else { return false };
         peer.identity == self.identity && peer.boot_epoch != self.boot_epoch
     }
 }
@@ -47,20 +51,21 @@ pub(crate) async fn find_original(
     credentials: &NodeCredentials,
     identity: &Identity,
 ) -> Option<SocketAddr> {
-    let registered = credentials.view.members.get(&credentials.admission.host)?.address;
+    let registered_address = credentials.view.members.get(&credentials.admission.host)?.address;
     let timeout = match TcpListener::bind(credentials.listen).await {
-        Ok(_) if credentials.listen == registered => return None,
+        Ok(_) if credentials.listen == registered_address => return None,
         Ok(_) => NAT_TIMEOUT,
         // The port belongs to the previous process on this host, which is not a duplicate.
         Err(error) if error.kind() == ErrorKind::AddrInUse => return None,
         Err(_) => TIMEOUT,
     };
-    let mut check = DuplicateCheck::new(credentials.prober(identity).ok()?, credentials, identity);
-    check.prober.timeout = timeout;
-    check.is_at(registered).await.then_some(registered)
+    let mut check =
+        DuplicateCheck::new(credentials.member_rpc(identity).ok()?, credentials, identity);
+    check.member_rpc.timeout = timeout;
+    check.has_duplicate_at(registered_address).await.then_some(registered_address)
 }
 
-pub(crate) fn explanation(original: SocketAddr) -> String {
+pub(crate) fn clone_error_message(original: SocketAddr) -> String {
     format!(
         "the state directory is a copy of that of the host at {original}, which is running: stop \
          heddle, delete the state directory, start heddle and join the cluster"

@@ -91,7 +91,8 @@ fn run(
             Poll::Ready(Some(config)) => transport.configure(config),
             Poll::Ready(None) => return,
             Poll::Pending => {
-                let timeout = transport.detector.due().saturating_sub(transport.started.elapsed());
+                let timeout =
+                    transport.detector.next_deadline().saturating_sub(transport.started.elapsed());
                 wakeup.wait(&transport.socket, timeout);
             }
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::credentials::NodeCredentials;
-use super::status::{Prober, Status, StatusRequest};
+use super::status::{MemberRpc, Status, StatusRequest};
 use crate::pki::certificate::LIFETIME;
 use crate::rpc::RpcError;
 use crate::rpc::paths::STATUS_PATH;
@@ -66,9 +66,9 @@ pub struct Contact {
 }
 
 impl Health {
-    pub(crate) async fn probe(
+    pub(crate) async fn query_members(
         node: NodeCredentials,
-        prober: Prober,
+        member_rpc: MemberRpc,
         problem: Option<String>,
     ) -> Self {
         let NodeCredentials { admission, view, join_address: seed, listen, .. } = &node;
@@ -78,19 +78,20 @@ impl Health {
         });
         let mut queries = JoinSet::new();
         for (host, member) in managers.into_iter().chain(workers.into_iter().take(MAX_WORKERS)) {
-            queries.spawn_local(query(prober.clone(), Some(*host), member.address));
+            queries.spawn_local(query(member_rpc.clone(), Some(*host), member.address));
         }
         // A manager behind NAT may advertise another address than the one that this host joined by.
         if seed != listen && view.members.values().all(|peer| peer.address != *seed) {
-            queries.spawn_local(query(prober, None, *seed));
+            queries.spawn_local(query(member_rpc, None, *seed));
         }
         let results = queries.join_all().await;
         let members = view.members.iter().map(|(host, member)| {
-            let direct = results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, reply)| reply);
-            let replies = direct.into_iter().chain(results.iter().map(|(_, reply)| reply));
+            let direct_result =
+                results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, reply)| reply);
+            let replies = direct_result.into_iter().chain(results.iter().map(|(_, reply)| reply));
             let contact = replies.flatten().find(|(identity, _)| *identity == member.fingerprint);
             // An earlier release refuses the request, and so is reachable.
-            let error = direct.and_then(|result| result.as_ref().err());
+            let error = direct_result.and_then(|result| result.as_ref().err());
             let error = error.filter(|error| !is_from_earlier_release(error));
             MemberHealth {
                 name: member.name.clone(),
@@ -109,15 +110,15 @@ impl Health {
 }
 
 async fn query(
-    prober: Prober,
+    member_rpc: MemberRpc,
     host: Option<HostId>,
     address: SocketAddr,
 ) -> (Option<HostId>, Result<(Fingerprint, Contact), RpcError>) {
-    let sent = since_epoch();
-    let status = prober.call(host, address, STATUS_PATH, &StatusRequest::default()).await;
+    let sent_at = since_epoch();
+    let status = member_rpc.call(host, address, STATUS_PATH, &StatusRequest::default()).await;
     let contact = status.map(|Status { identity, time, seen_as, .. }| {
         // The other host read its clock at some time during the request.
-        let clock_offset_ms = difference_ms(time, time.max(sent).min(since_epoch()));
+        let clock_offset_ms = difference_ms(time, time.max(sent_at).min(since_epoch()));
         (identity, Contact { reached_at: address, seen_as, clock_offset_ms })
     });
     (host, contact)

@@ -30,7 +30,7 @@ use super::record_sync::{SyncTasks, send_records};
 use super::rpc_handler::{Admission, JoinRequest, RpcHandler};
 use super::rpc_server::serve;
 use super::session::{ManagerSession, NodeInfoReporter};
-use super::status::{LocalStatus, Prober};
+use super::status::{LocalStatus, MemberRpc};
 use super::thread::{Error, NodeInfo};
 use crate::epoch::Epoch;
 use crate::gossip::{self, Liveness};
@@ -52,7 +52,7 @@ use crate::state::network_members::NetworkPeers;
 use crate::state::version::VERSION;
 use crate::{HostId, Role};
 
-pub(crate) use renewal::{certified, self_signed_certificate};
+pub(crate) use renewal::{certified_key, self_signed_certificate};
 
 /// With this many workers, managers leave most gossip probes to them, which offsets the CPU time of Raft.
 const MIN_PROBING_WORKERS: usize = 16;
@@ -63,7 +63,7 @@ pub(crate) enum NodeEvent {
     Records(HostId, records::RemoteRecords),
     /// This host has joined or left a network.
     NetworksChanged,
-    Liveness(gossip::Change),
+    Liveness(gossip::LivenessChange),
     /// The total number of rejected gossip datagrams.
     GossipRejected(u64),
     Renewed(Admission),
@@ -89,7 +89,7 @@ pub(crate) struct LocalNode {
     /// Whether the credentials have changed since they were stored.
     is_dirty: bool,
     resources: NodeResources,
-    prober: Prober,
+    member_rpc: MemberRpc,
     event_sender: UnboundedSender<NodeEvent>,
     event_receiver: UnboundedReceiver<NodeEvent>,
     /// This host's current name and addresses, once the daemon has reported them.
@@ -126,16 +126,16 @@ impl LocalNode {
         resources: NodeResources,
     ) -> Result<Self, Error> {
         let NodeResources { identity, local_records, grants, .. } = resources.clone();
-        let prober = credentials.prober(&identity)?;
-        let managers = ManagerClient::new(prober.tls_for(None)?, credentials.managers());
+        let member_rpc = credentials.member_rpc(&identity)?;
+        let managers = ManagerClient::new(member_rpc.tls_for(None)?, credentials.managers());
         let seeds = watch::Sender::new(credentials.seeds.clone());
         let session = ManagerSession { managers, seeds, warned_at: Rc::default() };
         let signer = renewal::signer(&credentials.admission, &identity)?;
-        let (host, trust) = (credentials.admission.host, prober.trust.clone());
+        let (host, trust) = (credentials.admission.host, member_rpc.trust.clone());
         let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.boot_epoch));
         let local = LocalStatus::new(identity.fingerprint(), credentials.boot_epoch, grants);
-        let handler = Rc::new(RpcHandler::new(prober.clone(), Rc::clone(&replica), local));
-        let duplicates = DuplicateCheck::new(prober.clone(), &credentials, &identity);
+        let handler = Rc::new(RpcHandler::new(member_rpc.clone(), Rc::clone(&replica), local));
+        let duplicates = DuplicateCheck::new(member_rpc.clone(), &credentials, &identity);
         let (event_sender, event_receiver) = unbounded_channel();
         let sync_tasks = SyncTasks::new(local_records, Rc::clone(&replica), event_sender.clone());
         let reporter = NodeInfoReporter { duplicates, events: event_sender.clone(), running: None };
@@ -144,7 +144,7 @@ impl LocalNode {
             credentials,
             is_dirty: true,
             resources,
-            prober,
+            member_rpc,
             event_sender,
             event_receiver,
             info: None,
@@ -170,8 +170,8 @@ impl LocalNode {
     pub(crate) async fn init(info: NodeInfo, resources: NodeResources) -> Result<Self, Error> {
         let authority = Authority::new()?;
         let claims = HostClaims { host: HostId(1), role: Role::Manager };
-        let presented = self_signed_certificate(&resources.identity);
-        let admission = Admission::new(&authority, Epoch::default(), presented, claims)?;
+        let identity_cert = self_signed_certificate(&resources.identity);
+        let admission = Admission::new(&authority, Epoch::default(), identity_cert, claims)?;
         let credentials = NodeCredentials::new(admission, info.listen, info.listen);
         let mut node = Self::new(credentials, resources)?;
         node.start_server().await?;
@@ -218,9 +218,9 @@ impl LocalNode {
         self.handler.set_members(addresses(&view.members).collect());
         let changed_hosts = self.replica.set_peers(view.present.clone(), view.stays.clone());
         send_records(&self.replica, changed_hosts, &self.event_sender);
-        self.prober.trust.set_members(view.identities());
+        self.member_rpc.trust.set_members(view.identities());
         self.handler.local.view.replace(view.clone());
-        let first_index = self.prober.trust.epoch().first_index();
+        let first_index = self.member_rpc.trust.epoch().first_index();
         self.announced_manager.take_if(|_| view.revision >= first_index);
         self.credentials.view = view;
         self.is_dirty = true;
@@ -241,7 +241,8 @@ impl LocalNode {
     /// Updates the managers' addresses, with this host and live managers first.
     fn update_managers(&self) {
         let (mut managers, peers) = (self.credentials.managers(), self.other_addresses());
-        let alive: Vec<_> = self.hosts_in(Liveness::Alive).filter_map(|h| peers.get(h)).collect();
+        let alive: Vec<_> =
+            self.hosts_with_liveness(Liveness::Alive).filter_map(|h| peers.get(h)).collect();
         managers.sort_by_key(|addr| *addr != self.credentials.listen && !alive.contains(&addr));
         let managers = self.announced_manager.into_iter().chain(managers).collect();
         self.session.managers.addresses.send_replace(managers);
@@ -249,8 +250,8 @@ impl LocalNode {
 
     /// Applies a liveness change. Sync with a restarted host reconnects, because its pending request
     /// may never be answered.
-    pub(crate) fn apply_liveness(&mut self, change: gossip::Change) -> Result<(), Error> {
-        let gossip::Change { host, liveness, has_returned } = change;
+    pub(crate) fn apply_liveness(&mut self, change: gossip::LivenessChange) -> Result<(), Error> {
+        let gossip::LivenessChange { host, liveness, has_returned } = change;
         self.liveness.insert(host, liveness);
         if liveness != Liveness::Suspect {
             self.replica.set_dead(host, liveness == Liveness::Dead);
@@ -262,7 +263,7 @@ impl LocalNode {
         self.update_sync_tasks()
     }
 
-    fn hosts_in(&self, state: Liveness) -> impl Iterator<Item = &HostId> {
+    fn hosts_with_liveness(&self, state: Liveness) -> impl Iterator<Item = &HostId> {
         self.liveness.iter().filter(move |(_, actual)| **actual == state).map(|(host, _)| host)
     }
 
@@ -275,11 +276,12 @@ impl LocalNode {
     pub(crate) fn update_sync_tasks(&mut self) -> Result<(), Error> {
         let peers = self.other_addresses();
         let present = self.network_peers(&peers);
-        let dead = self.hosts_in(Liveness::Dead).copied().collect();
+        let dead = self.hosts_with_liveness(Liveness::Dead).copied().collect();
         let sources = sources(self.host_id(), &present, &dead, RELAY_THRESHOLD).into_iter();
         let sources = sources.map(|(host, subscriptions)| (host, (peers[&host], subscriptions)));
         self.sync_tasks.set_sources(sources.collect(), |host, address| {
-            Ok(RpcClient::new(address, self.prober.tls_for(Some(host))?).keepalive(SYNC_KEEPALIVE))
+            Ok(RpcClient::new(address, self.member_rpc.tls_for(Some(host))?)
+                .keepalive(SYNC_KEEPALIVE))
         })
     }
 
@@ -337,7 +339,11 @@ impl LocalNode {
     }
 
     pub(crate) fn health(&self) -> impl Future<Output = Health> + use<> {
-        Health::probe(self.credentials.clone(), self.prober.clone(), self.problem.clone())
+        Health::query_members(
+            self.credentials.clone(),
+            self.member_rpc.clone(),
+            self.problem.clone(),
+        )
     }
 
     fn start_alloc_client(&mut self) {
@@ -349,7 +355,7 @@ impl LocalNode {
     }
 
     /// Fetches this host's grants again and reports its networks, because a cluster recovery may have lost both.
-    fn review_grants(&mut self) {
+    fn resync_grants(&mut self) {
         self.start_alloc_client();
         let (alloc_requests, events) = (self.alloc_requests.clone(), self.event_sender.clone());
         self.tasks.alloc_client.spawn_local(async move {
@@ -408,7 +414,7 @@ impl LocalNode {
     async fn start_server(&mut self) -> Result<(), Error> {
         if self.tasks.server.is_empty() {
             let (listener, socket) = bind_port(self.credentials.listen).await?;
-            let tls = self.prober.tls.server(Arc::new(AcceptAnyClient))?;
+            let tls = self.member_rpc.tls.server(Arc::new(AcceptAnyClient))?;
             self.tasks.server.spawn_local(serve(listener, tls, Rc::clone(&self.handler)));
             let gossip = gossip_transport::start(self.host_id(), socket, self.event_sender.clone());
             let gossip = gossip.map_err(|error| Error::Port(self.credentials.listen, error))?;
@@ -419,8 +425,8 @@ impl LocalNode {
     }
 
     pub(crate) fn admin_client(&self) -> AdminClient {
-        let (credentials, prober) = (self.credentials.clone(), self.prober.clone());
-        AdminClient { credentials, prober, managers: self.session.managers.clone() }
+        let (credentials, member_rpc) = (self.credentials.clone(), self.member_rpc.clone());
+        AdminClient { credentials, member_rpc, managers: self.session.managers.clone() }
     }
 
     pub(crate) fn allocate(&self, request: AllocRequest, reply_to: GrantSender) {

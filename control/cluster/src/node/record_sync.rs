@@ -36,7 +36,11 @@ impl SyncTasks {
         events: UnboundedSender<NodeEvent>,
     ) -> Self {
         let mut publisher = JoinSet::new();
-        publisher.spawn_local(publish(local_records, Rc::clone(&replica), events.clone()));
+        publisher.spawn_local(publish_local_records(
+            local_records,
+            Rc::clone(&replica),
+            events.clone(),
+        ));
         Self { replica, events, tasks: BTreeMap::new(), _publisher: publisher }
     }
 
@@ -81,7 +85,7 @@ impl SyncTasks {
 }
 
 /// Publishes each change of the local records, and reports changes of this host's networks.
-async fn publish(
+async fn publish_local_records(
     local_records: Rc<LocalRecordsWatch>,
     replica: Rc<ReplicaStore>,
     events: UnboundedSender<NodeEvent>,

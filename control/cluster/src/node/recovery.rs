@@ -15,7 +15,7 @@ use super::credentials::{NodeCredentials, boot_epoch_after};
 use super::lifecycle::{LocalNode, NodeResources, self_signed_certificate};
 use super::maintenance::{MaintenanceError, Recovered};
 use super::rpc_handler::Admission;
-use super::status::{Prober, Status, StatusRequest};
+use super::status::{MemberRpc, Status, StatusRequest};
 use super::thread::{Error, NodeInfo};
 use crate::epoch::Epoch;
 use crate::pki::certificate::HostClaims;
@@ -23,23 +23,23 @@ use crate::raft::log_store::LogStore;
 use crate::raft::manager::FILE_NAME;
 use crate::raft::restart;
 use crate::raft::view::View;
-use crate::rpc::paths::{HOLDINGS_PATH, KNOWN_VIEW_PATH, STATUS_PATH};
+use crate::rpc::paths::{KNOWN_VIEW_PATH, MEMBER_ALLOCATIONS_PATH, STATUS_PATH};
 use crate::state::State;
 use crate::state::members::{Member, addresses};
-use crate::state::recovery::Holdings;
+use crate::state::recovery::MemberAllocations;
 use crate::{HostId, Role};
 
 /// The new epoch's log in the state directory, until it replaces the old one.
 const STAGED_FILE_NAME: &str = "managers.redb.new";
 
 /// A prepared recovery: the new Raft log is written to a temporary file, but is not in use yet.
-pub(crate) struct StagedEpoch {
+pub(crate) struct StagedRecovery {
     credentials: NodeCredentials,
     /// The members that have not answered, with their names.
     pub(crate) unreachable: BTreeMap<HostId, String>,
 }
 
-impl StagedEpoch {
+impl StagedRecovery {
     /// Updates `state` with what the reachable members report, and writes it to a temporary Raft log.
     pub(crate) async fn prepare(
         mut state: State,
@@ -49,17 +49,19 @@ impl StagedEpoch {
     ) -> Result<Self, MaintenanceError> {
         let survey =
             MemberSurvey::new(&state, &info, previous.map(|node| &node.credentials), identity)?;
-        let holdings = survey.complete(&mut state, previous).await?;
-        let epoch = survey.prober.trust.epoch().next(since_epoch());
+        let allocations = survey.merge_member_state(&mut state, previous).await?;
+        let epoch = survey.member_rpc.trust.epoch().next(since_epoch());
         let (listen, address, member) = (info.listen, info.address, info.into_manager(identity));
-        let host = state.begin_epoch(epoch, member, &holdings)?;
+        let host = state.begin_epoch(epoch, member, &allocations)?;
 
         // A staged log may remain from a failed attempt.
         let _ = directory.remove(STAGED_FILE_NAME);
         let log = LogStore::open(&directory.join(STAGED_FILE_NAME))?;
-        let view = restart::begin(&log, &state, host, address).await?;
-        let absent = view.members.iter().filter(|(h, _)| **h != host && !holdings.contains_key(h));
-        let unreachable = absent.map(|(host, member)| (*host, member.name.clone())).collect();
+        let view = restart::init_recovered_log(&log, &state, host, address).await?;
+        let silent_members =
+            view.members.iter().filter(|(h, _)| **h != host && !allocations.contains_key(h));
+        let unreachable =
+            silent_members.map(|(host, member)| (*host, member.name.clone())).collect();
         let admission = new_admission(&state, epoch, host, identity)?;
         let mut credentials = NodeCredentials::new(admission, listen, listen);
         credentials.view = view;
@@ -84,7 +86,7 @@ impl StagedEpoch {
 
 /// Queries the members before a recovery. It authenticates as a manager of the old epoch, so that no host switches epochs yet.
 struct MemberSurvey {
-    prober: Prober,
+    member_rpc: MemberRpc,
     /// The hosts to query: the members in the state being recovered, and those in this host's last cluster view.
     hosts: BTreeMap<HostId, Member>,
 }
@@ -100,31 +102,31 @@ impl MemberSurvey {
         let admission = new_admission(state, epoch.max(state.roster.epoch), host, identity)?;
         if let Some(credentials) = previous {
             // This host may not have followed a CA rotation yet.
-            let is_behind = state.roster.known_by(identity.fingerprint()) == Some(host)
+            let missed_ca_rotation = state.roster.known_by(identity.fingerprint()) == Some(host)
                 && credentials.view.revision <= state.view_revision;
-            if credentials.admission.authority != admission.authority && !is_behind {
+            if credentials.admission.authority != admission.authority && !missed_ca_rotation {
                 return Err(MaintenanceError::OtherAuthority);
             }
         }
         let mut credentials = NodeCredentials::new(admission, info.listen, info.listen);
         credentials.view.members = state.roster.members().clone();
         credentials.view.members.extend(previous.iter().flat_map(|old| old.view.members.clone()));
-        let prober = credentials.prober(identity)?;
+        let member_rpc = credentials.member_rpc(identity)?;
         let mut hosts = credentials.view.members;
         // Behind NAT, a host may not reach its own advertised address.
         hosts.entry(host).and_modify(|member| member.address = info.listen);
-        Ok(Self { prober, hosts })
+        Ok(Self { member_rpc, hosts })
     }
 
     /// Updates `state` to the newest cluster view of any member, and returns each member's networks, address blocks and ports.
-    async fn complete(
+    async fn merge_member_state(
         &self,
         state: &mut State,
         previous: Option<&LocalNode>,
-    ) -> Result<BTreeMap<HostId, Holdings>, MaintenanceError> {
+    ) -> Result<BTreeMap<HostId, MemberAllocations>, MaintenanceError> {
         let request = StatusRequest { confirms_quorum: true, ..StatusRequest::default() };
         let statuses: BTreeMap<_, Status> =
-            self.prober.call_all(addresses(&self.hosts), STATUS_PATH, request).await;
+            self.member_rpc.call_all(addresses(&self.hosts), STATUS_PATH, request).await;
         if let Some((leader, _)) = statuses.iter().find(|(_, status)| status.has_quorum) {
             return Err(MaintenanceError::HasQuorum(self.hosts[leader].name.clone()));
         }
@@ -137,18 +139,22 @@ impl MemberSurvey {
         if let Some(LocalNode { credentials, .. }) = previous {
             state.catch_up_with(&credentials.view);
         }
-        let absent: BTreeSet<_> = self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
-        let peers = addresses(state.roster.members()).filter(|(host, _)| !absent.contains(host));
-        let mut holdings = self.prober.call_all(peers, HOLDINGS_PATH, ()).await;
-        holdings.extend(previous.map(|node| (node.host_id(), node.handler.local.holdings())));
-        Ok(holdings)
+        let silent_members: BTreeSet<_> =
+            self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
+        let peers =
+            addresses(state.roster.members()).filter(|(host, _)| !silent_members.contains(host));
+        let mut allocations = self.member_rpc.call_all(peers, MEMBER_ALLOCATIONS_PATH, ()).await;
+        allocations
+            .extend(previous.map(|node| (node.host_id(), node.handler.local.member_allocations())));
+        Ok(allocations)
     }
 
     async fn view_of(&self, host: HostId, status: &Status) -> Result<View, MaintenanceError> {
-        if status.authority != self.prober.trust.authority() {
+        if status.authority != self.member_rpc.trust.authority() {
             return Err(MaintenanceError::OtherAuthority);
         }
-        let view = self.prober.call(host, self.hosts[&host].address, KNOWN_VIEW_PATH, &()).await;
+        let view =
+            self.member_rpc.call(host, self.hosts[&host].address, KNOWN_VIEW_PATH, &()).await;
         Ok(view.map_err(Error::from)?)
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::status::Prober;
+use super::status::MemberRpc;
 use crate::HostId;
 use crate::raft::manager::Manager;
 use crate::rpc::RpcError;
@@ -19,10 +19,10 @@ use crate::rpc::RpcError;
 /// worker from stopping one leader after another.
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
 /// How many members the only Raft voter asks for their revisions before it starts, and how long it waits for them.
-const MAX_WITNESSES: usize = 32;
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_QUERIED_MEMBERS: usize = 32;
+const REVISION_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) const EXPLANATION: &str = "this manager's Raft log is older than what members know, so \
+pub(crate) const ROLLBACK_MESSAGE: &str = "this manager's Raft log is older than what members know, so \
     its state directory was rolled back: run `heddle cluster recover`";
 
 /// Detects a rolled-back Raft log by comparing it with the view revisions that members send in their polls.
@@ -44,7 +44,7 @@ impl RollbackDetector {
         if !lacks_revision() {
             return Ok(());
         }
-        manager.catch_up().await?;
+        manager.ensure_linearizable().await?;
         let is_armed = self.armed_at.get().is_some_and(|time| time.elapsed() < DETECTION_WINDOW);
         if lacks_revision() && is_armed {
             self.lost_revision.set(Some(revision));
@@ -55,10 +55,10 @@ impl RollbackDetector {
 
 /// The highest view revision among a sample of members. A sole voter checks it before starting, since it would commit entries at once.
 pub(crate) async fn newest_revision(
-    prober: &Prober,
+    member_rpc: &MemberRpc,
     members: impl IntoIterator<Item = (HostId, SocketAddr)>,
 ) -> u64 {
-    let prober = Prober { timeout: WITNESS_TIMEOUT, ..prober.clone() };
-    let statuses = prober.statuses(members.into_iter().take(MAX_WITNESSES)).await;
+    let member_rpc = MemberRpc { timeout: REVISION_QUERY_TIMEOUT, ..member_rpc.clone() };
+    let statuses = member_rpc.statuses(members.into_iter().take(MAX_QUERIED_MEMBERS)).await;
     statuses.values().map(|status| status.revision).max().unwrap_or_default()
 }

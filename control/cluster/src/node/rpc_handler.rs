@@ -21,7 +21,7 @@ use super::duplicate;
 use super::maintenance::Backup;
 use super::rollback::RollbackDetector;
 use super::rpc_server::Caller;
-use super::status::{LocalStatus, Prober, StatusRequest};
+use super::status::{LocalStatus, MemberRpc, StatusRequest};
 use crate::epoch::Epoch;
 use crate::ipam::catalog::SwarmObject;
 use crate::pki::certificate::{self, Authority, HostClaims, der, epoch_of, issued};
@@ -33,7 +33,7 @@ use crate::raft::view::Revision;
 use crate::records::replica::ReplicaStore;
 use crate::rpc::RpcError;
 use crate::rpc::paths::{
-    ALLOCATE_PATH, BACKUP_PATH, CHANGE_PATH, HOLDINGS_PATH, JOIN_PATH, KNOWN_VIEW_PATH,
+    ALLOCATE_PATH, BACKUP_PATH, CHANGE_PATH, JOIN_PATH, KNOWN_VIEW_PATH, MEMBER_ALLOCATIONS_PATH,
     NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, SECRET_PATH,
     STATUS_PATH, USAGE_PATH, VIEW_PATH,
 };
@@ -78,10 +78,10 @@ impl Admission {
     pub(crate) fn new(
         authority: &Authority,
         epoch: Epoch,
-        presented: &CertificateDer<'_>,
+        peer_cert: &CertificateDer<'_>,
         claims: HostClaims,
     ) -> Result<Self, certificate::Error> {
-        let certificate = authority.issue_in(epoch, presented, claims, since_epoch())?;
+        let certificate = authority.issue_in(epoch, peer_cert, claims, since_epoch())?;
         let HostClaims { host, role } = claims;
         Ok(Self { host, role, authority: authority.certificate.clone(), certificate })
     }
@@ -98,9 +98,9 @@ impl Admission {
 }
 
 pub(crate) struct RpcHandler {
-    pub(super) prober: Prober,
+    pub(super) member_rpc: MemberRpc,
     /// When notified, all member connections are closed, so that the members have to authenticate again.
-    pub(super) revocation: Notify,
+    pub(super) disconnect_all: Notify,
     pub(crate) local: LocalStatus,
     pub(crate) rollback: RollbackDetector,
     replica: Rc<ReplicaStore>,
@@ -113,9 +113,23 @@ pub(crate) struct RpcHandler {
 }
 
 impl RpcHandler {
-    pub(crate) fn new(prober: Prober, replica: Rc<ReplicaStore>, local: LocalStatus) -> Self {
-        let (revocation, rollback, members, addresses, manager, epoch) = Default::default();
-        Self { prober, revocation, local, rollback, replica, members, addresses, manager, epoch }
+    pub(crate) fn new(
+        member_rpc: MemberRpc,
+        replica: Rc<ReplicaStore>,
+        local: LocalStatus,
+    ) -> Self {
+        let (disconnect_all, rollback, members, addresses, manager, epoch) = Default::default();
+        Self {
+            member_rpc,
+            disconnect_all,
+            local,
+            rollback,
+            replica,
+            members,
+            addresses,
+            manager,
+            epoch,
+        }
     }
 
     /// Sets the members that may sync records, and updates the addresses that have changed.
@@ -138,7 +152,7 @@ impl RpcHandler {
 
     /// The running manager, unless its log is known to be superseded or rolled back.
     fn serving_manager(&self) -> Option<Manager> {
-        let is_current = self.epoch.get() == self.prober.trust.epoch();
+        let is_current = self.epoch.get() == self.member_rpc.trust.epoch();
         self.manager().filter(|_| is_current && self.rollback.lost_revision.get().is_none())
     }
 
@@ -156,15 +170,17 @@ impl RpcHandler {
             (RECORDS_PATH, _) => Err(RpcError::refused("the caller is not a known cluster member")),
             (STATUS_PATH, Ok(peer)) => {
                 let StatusRequest { manager, confirms_quorum } = serde_json::from_slice(body)?;
-                if manager.is_some() && is_manager && peer.epoch == self.prober.trust.epoch() {
+                if manager.is_some() && is_manager && peer.epoch == self.member_rpc.trust.epoch() {
                     self.local.announced_manager.set(manager);
                 }
                 let has_quorum = confirms_quorum && self.has_quorum().await;
-                let authority = self.prober.trust.authority();
+                let authority = self.member_rpc.trust.authority();
                 encode_response(&self.local.status(authority, caller.address, has_quorum))
             }
             (KNOWN_VIEW_PATH, _) if is_manager => encode_response(&*self.local.view.borrow()),
-            (HOLDINGS_PATH, _) if is_manager => encode_response(&self.local.holdings()),
+            (MEMBER_ALLOCATIONS_PATH, _) if is_manager => {
+                encode_response(&self.local.member_allocations())
+            }
             (NODE_INFO_PATH, Ok(peer)) => {
                 // A member's new address is used before Raft commits it, because managers that cannot reach each other commit nothing.
                 let Member { address, .. } = serde_json::from_slice(body)?;
@@ -177,7 +193,7 @@ impl RpcHandler {
 
     async fn has_quorum(&self) -> bool {
         let Some(manager) = self.serving_manager() else { return false };
-        matches!(timeout(QUORUM_TIMEOUT, manager.catch_up()).await, Ok(Ok(())))
+        matches!(timeout(QUORUM_TIMEOUT, manager.ensure_linearizable()).await, Ok(Ok(())))
     }
 
     /// Answers a request that only managers answer.
@@ -188,9 +204,9 @@ impl RpcHandler {
             _ => RpcError::Elsewhere(None),
         })?;
         if path == JOIN_PATH {
-            manager.catch_up().await?;
+            manager.ensure_linearizable().await?;
             let request = serde_json::from_slice(body)?;
-            return encode_response(&manager.admit(caller, request, &self.prober).await?);
+            return encode_response(&manager.admit(caller, request, &self.member_rpc).await?);
         }
         let peer = caller.peer.clone().map_err(|reason| {
             RpcError::Refused(format!("only cluster members may make this request: {reason}"))
@@ -198,7 +214,7 @@ impl RpcHandler {
         let Authenticated { claims: HostClaims { host, role }, epoch } = peer?;
         // These requests need linearizable reads, as does a join.
         if [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path) {
-            manager.catch_up().await?;
+            manager.ensure_linearizable().await?;
         }
         // A removed manager learns of its removal only after it has left the Raft membership.
         if manager.machine.state().roster.was_dismissed(host) && !manager.is_raft_member(host) {
@@ -220,7 +236,7 @@ impl Manager {
         &self,
         caller: &Caller,
         request: JoinRequest,
-        prober: &Prober,
+        member_rpc: &MemberRpc,
     ) -> Result<Admission, RpcError> {
         let role = self.machine.state().roster.role_for(&request.secret);
         let role = role.ok_or_else(|| RpcError::refused(INVALID_TOKEN))?;
@@ -238,18 +254,18 @@ impl Manager {
         if let Some(host) = known_host
             && let Member { address: original, .. } = self.member(host)?
             && original != address
-            && prober.status(host, original).await.is_ok()
+            && member_rpc.status(host, original).await.is_ok()
         {
-            return Err(RpcError::Refused(duplicate::explanation(original)));
+            return Err(RpcError::Refused(duplicate::clone_error_message(original)));
         }
         let node = node_of(&secret);
         if let Some(node) = node.as_ref().filter(|_| known_host.is_none()) {
-            self.remove_silent_members(node, prober).await?;
+            self.remove_silent_members(node, member_rpc).await?;
         }
         let host = self.change(Change::Admit(member)).await?;
         // The certificate is issued only after the member is associated with its Docker swarm node.
         if let Some(node) = node {
-            self.command(RaftOperation::Serve(Request::bind_admitted(host, node))).await?;
+            self.command(RaftOperation::Serve(Request::bind_swarm_node(host, node))).await?;
         }
         self.issue(&caller.certificate, host)
     }
@@ -259,10 +275,10 @@ impl Manager {
     async fn remove_silent_members(
         &self,
         node: &SwarmObject,
-        prober: &Prober,
+        member_rpc: &MemberRpc,
     ) -> Result<(), RpcError> {
         let members = self.machine.state().members_of(node);
-        let running = prober.statuses(members.clone()).await;
+        let running = member_rpc.statuses(members.clone()).await;
         for (host, _) in members.into_iter().filter(|(host, _)| !running.contains_key(host)) {
             self.protect_last_voter(&Change::Dismiss(host))?;
             self.change(Change::Dismiss(host)).await?;
@@ -283,17 +299,17 @@ impl Manager {
         }
     }
 
-    /// Issues a certificate for the public key of `presented`, with the host's current role.
+    /// Issues a certificate for the public key of `peer_cert`, with the host's current role.
     pub(crate) fn issue(
         &self,
-        presented: &CertificateDer<'_>,
+        peer_cert: &CertificateDer<'_>,
         host: HostId,
     ) -> Result<Admission, RpcError> {
         let state = self.machine.state();
         let claims = HostClaims { host, role: self.member(host)?.role };
         let no_authority = || RpcError::refused("the cluster is not initialized yet");
         let authority = state.roster.authority().ok_or_else(no_authority)?;
-        Admission::new(authority, state.roster.epoch, presented, claims).map_err(RpcError::refused)
+        Admission::new(authority, state.roster.epoch, peer_cert, claims).map_err(RpcError::refused)
     }
 
     /// Replaces the CA and the join secrets, both of which every former manager knows.
@@ -417,7 +433,7 @@ mod tests {
     use super::*;
     use crate::fuzz::new_replica;
     use crate::ipam_client::grants::GrantStore;
-    use crate::node::lifecycle::{certified, self_signed_certificate};
+    use crate::node::lifecycle::{certified_key, self_signed_certificate};
     use crate::node::rpc_server::serve;
     use crate::pki::trust::ClusterTrust;
     use crate::pki::verifiers::AcceptAnyClient;
@@ -431,7 +447,7 @@ mod tests {
     const IDLE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn view_polls_expire_together_after_a_minimum_wait() {
+    fn long_polls_time_out_at_a_common_time_after_a_minimum_wait() {
         let time = |millis: u64| 1_000 * VIEW_POLL_PERIOD + Duration::from_millis(millis);
         for (start, end) in [(0, 25_000), (67, 25_000), (19_999, 25_000), (24_999, 50_000)] {
             assert_eq!(time(start) + view_poll_timeout(time(start)), time(end));
@@ -456,19 +472,20 @@ mod tests {
     /// --release -p cluster --lib sync_cost -- --ignored --nocapture`.
     #[test]
     #[ignore = "it measures, for more than a minute"]
-    fn sync_cost_in_the_largest_network_without_relays() {
+    fn sync_cost_in_memory_and_cpu_for_the_largest_full_mesh_network() {
         let files = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
         run_local(async {
             let directory = tempfile::tempdir().unwrap();
             let identity = Identity::open(directory.path()).unwrap();
             let trust = ClusterTrust::from(der(&AUTHORITY.certificate).unwrap());
-            let prober = |host| {
+            let member_rpc = |host| {
                 let claims = HostClaims { host, role: Role::Worker };
-                let presented = self_signed_certificate(&identity);
-                let admission = Admission::new(&AUTHORITY, Epoch(0), presented, claims).unwrap();
-                let tls = TlsEndpoint::new(certified(&admission, &identity).unwrap(), PROTOCOL);
-                Prober { tls, trust: trust.clone(), timeout: IDLE }
+                let identity_cert = self_signed_certificate(&identity);
+                let admission =
+                    Admission::new(&AUTHORITY, Epoch(0), identity_cert, claims).unwrap();
+                let tls = TlsEndpoint::new(certified_key(&admission, &identity).unwrap(), PROTOCOL);
+                MemberRpc { tls, trust: trust.clone(), timeout: IDLE }
             };
             let new_replica = |host| Rc::new(new_replica(&AUTHORITY, host, 1).unwrap());
             let host = HostId(1);
@@ -476,17 +493,17 @@ mod tests {
             server.publish(local_records(100));
             let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
             let local = LocalStatus::new(identity.fingerprint(), 1, grants);
-            let handler = Rc::new(RpcHandler::new(prober(host), Rc::clone(&server), local));
+            let handler = Rc::new(RpcHandler::new(member_rpc(host), Rc::clone(&server), local));
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let peers: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
             handler.set_members(peers.iter().chain([&host]).map(|host| (*host, address)).collect());
-            let config = handler.prober.tls.server(Arc::new(AcceptAnyClient)).unwrap();
+            let config = handler.member_rpc.tls.server(Arc::new(AcceptAnyClient)).unwrap();
             spawn_local(serve(listener, config, handler));
             let (baseline, started) = (resident_bytes(), Instant::now());
             let updates = Rc::new(Cell::new(0));
             for peer in peers {
-                let client = RpcClient::new(address, prober(peer).tls_for(Some(host)).unwrap());
+                let client = RpcClient::new(address, member_rpc(peer).tls_for(Some(host)).unwrap());
                 let store = new_replica(peer);
                 store.publish(local_records(0));
                 let updates = Rc::clone(&updates);

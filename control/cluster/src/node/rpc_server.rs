@@ -115,7 +115,7 @@ pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, handler
             }
             continue;
         }
-        let charged_limiter = is_rate_limited.then(|| Rc::clone(&limiter));
+        let limiter_to_refund = is_rate_limited.then(|| Rc::clone(&limiter));
         let (tls, handler, tracker) =
             (Arc::clone(&tls), Rc::clone(&handler), Rc::clone(&connections));
         let task = tasks.spawn_local(async move {
@@ -125,11 +125,11 @@ pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, handler
             {
                 host = caller.claims().map(|claims| claims.host);
                 if let Some(member) = host {
-                    charged_limiter.inspect(|limiter| limiter.borrow_mut().exempt(member, from));
+                    limiter_to_refund.inspect(|limiter| limiter.borrow_mut().exempt(member, from));
                     let task = tracker.remove(None, number);
                     task.into_iter().for_each(|task| tracker.add(host, number, task));
                     tokio::select! {
-                        () = handler.revocation.notified() => {}
+                        () = handler.disconnect_all.notified() => {}
                         () = serve_http(stream, caller, Rc::clone(&handler)) => {}
                     }
                 } else {
@@ -152,9 +152,9 @@ async fn accept_tls(
     stream.set_nodelay(true)?;
     let address = stream.peer_addr()?.ip().to_canonical();
     let stream = TlsAcceptor::from(tls).accept(stream).await?;
-    let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
-    let (leaf, chain) = presented.ok_or(io::ErrorKind::PermissionDenied)?;
-    let peer = handler.prober.trust.authenticate(leaf, chain, since_epoch());
+    let peer_chain = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
+    let (leaf, chain) = peer_chain.ok_or(io::ErrorKind::PermissionDenied)?;
+    let peer = handler.member_rpc.trust.authenticate(leaf, chain, since_epoch());
     let peer = peer.map_err(|error| error.explain("the requesting host"));
     let certificate = leaf.clone().into_owned();
     Ok((stream, Caller { peer, address, certificate }))

@@ -182,7 +182,7 @@ impl NodeInfoReporter {
             let (duplicates, events) = (self.duplicates.clone(), self.events.clone());
             let (session, member, mut task) = (session.clone(), update.clone(), JoinSet::new());
             task.spawn_local(async move {
-                if registered != member.address && duplicates.is_at(registered).await {
+                if registered != member.address && duplicates.has_duplicate_at(registered).await {
                     let _ = events.send(NodeEvent::Duplicate(registered));
                 } else {
                     report_node_info(session, member).await;

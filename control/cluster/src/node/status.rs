@@ -25,10 +25,10 @@ use crate::pki::verifiers::CaVerifier;
 use crate::raft::view::View;
 use crate::rpc::paths::STATUS_PATH;
 use crate::rpc::{RpcClient, RpcError};
-use crate::state::recovery::Holdings;
+use crate::state::recovery::MemberAllocations;
 
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-const MAX_PROBES: usize = 256;
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_REQUESTS: usize = 256;
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -82,21 +82,21 @@ impl LocalStatus {
         Status { identity, boot_epoch, revision, authority, time, seen_as, has_quorum }
     }
 
-    pub(crate) fn holdings(&self) -> Holdings {
+    pub(crate) fn member_allocations(&self) -> MemberAllocations {
         let view = self.view.borrow();
         let networks = view.present.iter().flat_map(BTreeMap::keys).copied().collect();
-        Holdings { networks, grants: self.grants.watch().borrow().clone() }
+        MemberAllocations { networks, grants: self.grants.watch().borrow().clone() }
     }
 }
 
 #[derive(Clone)]
-pub(crate) struct Prober {
+pub(crate) struct MemberRpc {
     pub(crate) tls: TlsEndpoint,
     pub(crate) trust: ClusterTrust,
     pub(crate) timeout: Duration,
 }
 
-impl Prober {
+impl MemberRpc {
     /// The TLS configuration that accepts only one host, or any manager.
     pub(crate) fn tls_for(&self, host: Option<HostId>) -> Result<Arc<ClientConfig>, rustls::Error> {
         self.tls.client(Arc::new(CaVerifier { trust: self.trust.clone(), host }))
@@ -125,9 +125,11 @@ impl Prober {
         let mut hosts = hosts.into_iter();
         let (mut calls, mut responses) = (JoinSet::new(), BTreeMap::new());
         loop {
-            for (id, address) in hosts.by_ref().take(MAX_PROBES - calls.len()) {
-                let prober = self.clone();
-                calls.spawn_local(async move { (id, prober.call(id, address, path, &body).await) });
+            for (id, address) in hosts.by_ref().take(MAX_CONCURRENT_REQUESTS - calls.len()) {
+                let member_rpc = self.clone();
+                calls.spawn_local(
+                    async move { (id, member_rpc.call(id, address, path, &body).await) },
+                );
             }
             match calls.join_next().await {
                 Some(Ok((host, Ok(response)))) => _ = responses.insert(host, response),

@@ -248,7 +248,7 @@ impl Thread {
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
                 _ = reply_to.send(event_loop.change_membership(command).await);
             }
-            _ => event_loop.delegate(reply_to, async |client| client.run(command).await),
+            _ => event_loop.spawn_admin_task(reply_to, async |client| client.run(command).await),
         })
     }
 
@@ -300,14 +300,21 @@ struct EventLoop {
     member: Option<LocalNode>,
     admin_tasks: JoinSet<()>,
     /// The address of the original host, if this host was found to run with a copy of its state directory.
-    clone_of: Option<SocketAddr>,
+    original_address: Option<SocketAddr>,
     next_reconcile: Instant,
 }
 
 impl EventLoop {
     fn new(resources: NodeResources, events: UnboundedSender<ClusterEvent>) -> Self {
         let (admin_tasks, next_reconcile) = (JoinSet::new(), Instant::now());
-        Self { resources, events, member: None, admin_tasks, clone_of: None, next_reconcile }
+        Self {
+            resources,
+            events,
+            member: None,
+            admin_tasks,
+            original_address: None,
+            next_reconcile,
+        }
     }
 
     async fn run(mut self, credentials: Option<NodeCredentials>, mut jobs: UnboundedReceiver<Job>) {
@@ -340,13 +347,16 @@ impl EventLoop {
 
     /// Deletes cluster membership that was copied from another host, without notifying the managers.
     async fn leave_as_duplicate(&mut self, original: SocketAddr) {
-        tracing::error!("this host has left its cluster: {}", duplicate::explanation(original));
-        self.clone_of = Some(original);
+        tracing::error!(
+            "this host has left its cluster: {}",
+            duplicate::clone_error_message(original)
+        );
+        self.original_address = Some(original);
         self.forget().await;
     }
 
     /// Runs `work`, which sends admin requests to the managers, in a separate task, and sends its result to `reply_to`.
-    fn delegate<T: 'static, E: From<Error> + 'static>(
+    fn spawn_admin_task<T: 'static, E: From<Error> + 'static>(
         &mut self,
         reply_to: oneshot::Sender<Result<T, E>>,
         work: impl AsyncFnOnce(AdminClient) -> Result<T, E> + 'static,

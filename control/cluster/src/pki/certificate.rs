@@ -98,26 +98,26 @@ impl Authority {
         Ok(Self { certificate, key: SecretString(key.serialize_pem()) })
     }
 
-    /// Issues a certificate in PEM for the public key of `presented`. `now` is the Unix time.
+    /// Issues a certificate in PEM for the public key of `peer_cert`. `now` is the Unix time.
     pub fn issue(
         &self,
-        presented: &CertificateDer<'_>,
+        peer_cert: &CertificateDer<'_>,
         claims: HostClaims,
         now: Duration,
     ) -> Result<String, Error> {
-        self.issue_in(Epoch::default(), presented, claims, now)
+        self.issue_in(Epoch::default(), peer_cert, claims, now)
     }
 
     /// Issues a host certificate for a recovery epoch, whose number is encoded as a second DNS name.
     pub(crate) fn issue_in(
         &self,
         Epoch(epoch): Epoch,
-        presented: &CertificateDer<'_>,
+        peer_cert: &CertificateDer<'_>,
         HostClaims { host, role }: HostClaims,
         now: Duration,
     ) -> Result<String, Error> {
         let issuer = Issuer::new(ca_parameters()?, KeyPair::from_pem(&self.key.0)?);
-        let key = EndEntityCert::try_from(presented)?.subject_public_key_info();
+        let key = EndEntityCert::try_from(peer_cert)?.subject_public_key_info();
         let point = key.strip_prefix(&P256_SPKI_PREFIX).ok_or(Error::OtherKey)?.to_vec();
         let names = [format!("{host}.{}.{DOMAIN}", role.name()), format!("{epoch}{EPOCH_SUFFIX}")];
         let mut params = CertificateParams::new(names)?;
@@ -132,12 +132,12 @@ impl Authority {
 impl HostClaims {
     /// Verifies a certificate against a CA, and returns its claims.
     pub fn of(
-        presented: &CertificateDer<'_>,
+        peer_cert: &CertificateDer<'_>,
         authority: &CertificateDer<'_>,
         now: Duration,
     ) -> Result<Self, Error> {
         let (certificate, anchor) =
-            (EndEntityCert::try_from(presented)?, anchor_from_trusted_cert(authority)?);
+            (EndEntityCert::try_from(peer_cert)?, anchor_from_trusted_cert(authority)?);
         let (time, usage) = (UnixTime::since_unix_epoch(now), KeyUsage::client_auth());
         certificate.verify_for_usage(ALGORITHMS, &[anchor], &[], time, usage, None, None)?;
         certificate.valid_dns_names().find_map(Self::parse).ok_or(Error::NoHost)
@@ -151,9 +151,9 @@ impl HostClaims {
 }
 
 /// When a certificate was issued, in Unix time by the issuer's clock; `None` if it cannot be read.
-pub fn issued(presented: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Option<Duration> {
+pub fn issued(peer_cert: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Option<Duration> {
     // `webpki` exposes the dates only in its validity errors.
-    match HostClaims::of(presented, authority, Duration::ZERO) {
+    match HostClaims::of(peer_cert, authority, Duration::ZERO) {
         Err(Error::Foreign(webpki::Error::CertNotValidYet { not_before, .. })) => {
             Some(Duration::from_secs(not_before.as_secs()) + MAX_CLOCK_SKEW)
         }
@@ -162,9 +162,9 @@ pub fn issued(presented: &CertificateDer<'_>, authority: &CertificateDer<'_>) ->
 }
 
 /// The recovery epoch in a certificate, which is not verified here. Certificates of earlier releases have none, which means epoch 0.
-pub(crate) fn epoch_of(presented: &CertificateDer<'_>) -> Epoch {
+pub(crate) fn epoch_of(peer_cert: &CertificateDer<'_>) -> Epoch {
     let parse = |name: &str| name.strip_suffix(EPOCH_SUFFIX)?.parse().ok();
-    let certificate = EndEntityCert::try_from(presented).ok();
+    let certificate = EndEntityCert::try_from(peer_cert).ok();
     Epoch(certificate.and_then(|cert| cert.valid_dns_names().find_map(parse)).unwrap_or_default())
 }
 
@@ -211,8 +211,8 @@ mod tests {
     #[test]
     fn certificate_is_valid_only_under_its_ca_and_within_its_lifetime() {
         let (ca, other_ca) = (Authority::new().unwrap(), Authority::new().unwrap());
-        let presented = identity();
-        let issued = der(&ca.issue(&presented, CLAIMS, NOW).unwrap()).unwrap();
+        let peer_cert = identity();
+        let issued = der(&ca.issue(&peer_cert, CLAIMS, NOW).unwrap()).unwrap();
         let verify = |authority: &Authority, now| {
             HostClaims::of(&issued, &der(&authority.certificate).unwrap(), now)
         };
@@ -221,11 +221,11 @@ mod tests {
         assert_eq!(verify(&ca, NOW - MAX_CLOCK_SKEW / 2).unwrap(), CLAIMS);
         assert!(matches!(verify(&ca, NOW + LIFETIME + MAX_CLOCK_SKEW), Err(Error::Foreign(_))));
         assert!(matches!(verify(&other_ca, NOW), Err(Error::Foreign(_))));
-        let result = HostClaims::of(&presented, &der(&ca.certificate).unwrap(), NOW);
+        let result = HostClaims::of(&peer_cert, &der(&ca.certificate).unwrap(), NOW);
         assert!(matches!(result, Err(Error::Foreign(_))), "{result:?}");
         let key =
             |certificate| EndEntityCert::try_from(certificate).unwrap().subject_public_key_info();
-        assert_eq!(key(&issued), key(&presented));
+        assert_eq!(key(&issued), key(&peer_cert));
     }
 
     #[test]
@@ -244,8 +244,8 @@ mod tests {
     #[test]
     fn only_p256_keys_get_a_certificate() {
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
-        let presented = CertificateParams::default().self_signed(&key).unwrap();
-        let issued = Authority::new().unwrap().issue(presented.der(), CLAIMS, NOW);
+        let peer_cert = CertificateParams::default().self_signed(&key).unwrap();
+        let issued = Authority::new().unwrap().issue(peer_cert.der(), CLAIMS, NOW);
         assert!(matches!(issued, Err(Error::OtherKey)), "{issued:?}");
     }
 

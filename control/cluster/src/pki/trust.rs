@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_gets_no_role_or_epoch_from_another_ca() {
+    fn a_certificate_from_another_ca_cannot_promote_a_worker_or_fake_a_recovery() {
         let (authority, member) = (Authority::new().unwrap(), identity());
         let trust = trust(&authority, &member);
         let claim = |issuer: &Authority| {

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::manager::Manager;
-use super::transport::{PRE_VOTE, RaftLink};
+use super::transport::{PRE_VOTE_PATH, RaftLink};
 use super::types::{LEADER_LEASE, LogId, RPC_TIMEOUT, Random, VOTE_TIMEOUT};
 use crate::HostId;
 
@@ -25,10 +25,10 @@ use crate::HostId;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay of a pre-vote after the leader's lease ends, and between two pre-votes.
 const PRE_VOTE_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
-const REFUSAL_TIMEOUT: Duration = Duration::from_millis(300);
+const LEADER_VETO_TIMEOUT: Duration = Duration::from_millis(300);
 /// A follower that has had no heartbeat for this long starts an election without a pre-vote, which managers of the first
 /// release do not support.
-const FALLBACK_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
+const FORCED_ELECTION_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
 
 /// A Raft pre-vote request: asks whether the receiver would vote for the sender. The response is a boolean, or null if its
 /// Raft has failed.
@@ -47,7 +47,7 @@ struct Leadership {
 impl Manager {
     /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails.
     pub(crate) async fn run_timers<L: RaftLink>(self, connect: impl Fn(HostId, &BasicNode) -> L) {
-        let mut fallback = Random.gen_range(FALLBACK_TIMEOUT);
+        let mut election_timeout = Random.gen_range(FORCED_ELECTION_TIMEOUT);
         while let Some(Leadership { is_leader, leader, idle_time }) = self.leadership().await {
             let pause = if is_leader {
                 self.send_heartbeats().await;
@@ -57,12 +57,13 @@ impl Manager {
                 let remaining = LEADER_LEASE - idle_time + Random.gen_range(PRE_VOTE_DELAY);
                 if leader.is_some() { remaining } else { remaining.min(RPC_TIMEOUT) }
             } else {
-                let may_start = idle_time > fallback || self.pre_vote(leader, &connect).await;
+                let may_start =
+                    idle_time > election_timeout || self.pre_vote(leader, &connect).await;
                 // A heartbeat may have arrived during the pre-vote.
                 let is_still_idle = |current: Leadership| current.idle_time >= idle_time;
                 if may_start && self.leadership().await.is_some_and(is_still_idle) {
                     let _ = self.raft.trigger().elect().await;
-                    fallback = Random.gen_range(FALLBACK_TIMEOUT);
+                    election_timeout = Random.gen_range(FORCED_ELECTION_TIMEOUT);
                 }
                 Random.gen_range(PRE_VOTE_DELAY)
             };
@@ -74,7 +75,7 @@ impl Manager {
     /// querying its state.
     async fn send_heartbeats(&self) {
         while self.raft.trigger().heartbeat().await.is_ok() {
-            sleep(self.until_next(HEARTBEAT_INTERVAL)).await;
+            sleep(self.time_to_next_tick(HEARTBEAT_INTERVAL)).await;
             if !self.raft.server_metrics().borrow().state.is_leader() {
                 return;
             }
@@ -103,7 +104,7 @@ impl Manager {
             let (mut link, request) = (connect(voter, node), PreVote { last_log: self.last_log() });
             responses.spawn_local(async move {
                 // An older manager that does not support pre-votes counts as voting no.
-                let response = link.call(PRE_VOTE, &request).await;
+                let response = link.call(PRE_VOTE_PATH, &request).await;
                 (voter, response.unwrap_or_else(|error| (!error.is_transient()).then_some(false)))
             });
         }
@@ -112,7 +113,7 @@ impl Manager {
             let mut groups = membership.get_joint_config().iter();
             let is_majority =
                 groups.all(|group| 2 * group.intersection(&supporters).count() > group.len());
-            let deadline = started + if is_majority { REFUSAL_TIMEOUT } else { VOTE_TIMEOUT };
+            let deadline = started + if is_majority { LEADER_VETO_TIMEOUT } else { VOTE_TIMEOUT };
             match timeout_at(deadline, responses.join_next()).await {
                 Ok(Some(Ok((voter, Some(true))))) => _ = supporters.insert(voter),
                 Ok(Some(Ok((voter, Some(false))))) if Some(voter) == leader => return false,

@@ -122,30 +122,32 @@ impl LogStore {
     /// The index of the last entry, which may be in the snapshot.
     pub(crate) fn last_index(&self) -> u64 {
         let logged = self.0.log.borrow().entries.keys().next_back().copied();
-        let in_snapshot = self.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
-        logged.max(in_snapshot.map(|last| last.index)).unwrap_or_default()
+        let snapshot_log_id = self.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+        logged.max(snapshot_log_id.map(|last| last.index)).unwrap_or_default()
     }
 
     pub(crate) fn entries_after(&self, snapshot: Option<LogId>) -> Vec<Entry> {
         let log = self.0.log.borrow();
         let entries = log.entries.range(snapshot.map_or(0, |last| last.index + 1)..);
         // Entries with a lower log ID than the snapshot are left over from a log that a leader's snapshot has replaced.
-        let newer = entries.map(|(_, entry)| entry).filter(|entry| Some(entry.log_id) > snapshot);
-        newer.cloned().collect()
+        let newer_entries =
+            entries.map(|(_, entry)| entry).filter(|entry| Some(entry.log_id) > snapshot);
+        newer_entries.cloned().collect()
     }
 
     pub(crate) fn is_sole_voter(&self, host: HostId) -> bool {
         let (snapshot, log) = (self.snapshot(), self.0.log.borrow());
         let stored = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
         let since = stored.and_then(|stored| *stored.log_id());
-        let mut newer = log.entries.values().rev().take_while(|entry| Some(entry.log_id) > since);
-        let logged = newer.find_map(RaftPayload::get_membership);
+        let mut newer_entries =
+            log.entries.values().rev().take_while(|entry| Some(entry.log_id) > since);
+        let logged = newer_entries.find_map(RaftPayload::get_membership);
         logged.or(stored.map(|set| set.membership())).is_some_and(|set| set.voter_ids().eq([host]))
     }
 
     /// Forces a restarted leader to stand for election again. openraft would resume its old term, and with a rolled-back
     /// log it would then write different entries under the log IDs of committed ones.
-    pub(crate) fn resign(&self, host: HostId) -> Result<(), Error> {
+    pub(crate) fn forget_leadership(&self, host: HostId) -> Result<(), Error> {
         match self.0.read::<Vote>(VOTE_KEY)? {
             Some(vote) if vote.is_committed() && vote.leader_id.node_id == host => {
                 self.0.put(VOTE_KEY, &Vote::new(vote.leader_id.term, host))
@@ -271,11 +273,12 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     async fn purge(&mut self, up_to: LogId) -> Result<(), StorageError> {
         // Another task may be about to store a snapshot from the leader. Purging first would lose the
         // state in a crash.
-        let covers = |snapshot: &Option<Rc<Snapshot>>| {
+        let includes_purged = |snapshot: &Option<Rc<Snapshot>>| {
             snapshot.as_ref().is_some_and(|snapshot| snapshot.meta.last_log_id >= Some(up_to))
         };
         let mut snapshots = self.0.snapshot.subscribe();
-        let snapshot = timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(covers)).await.map(drop);
+        let snapshot =
+            timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(includes_purged)).await.map(drop);
         snapshot.map_err(|elapsed| StorageIOError::write_logs(&elapsed))?;
         let purge = || {
             let text = serde_json::to_vec(&up_to)?;

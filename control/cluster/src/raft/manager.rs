@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::log_store::{self, LogStore};
 use super::state_machine::StateMachine;
 use super::transport::{
-    APPEND, PRE_VOTE, RaftLink, RaftTransport, SNAPSHOT, SnapshotMessage, VOTE,
+    APPEND_PATH, PRE_VOTE_PATH, RaftLink, RaftTransport, SNAPSHOT_PATH, SnapshotMessage, VOTE_PATH,
 };
 use super::types::{RaftTypes, config};
 use crate::HostId;
@@ -38,7 +38,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many entries a learner may lag behind when it is promoted to voter.
 const MAX_LEARNER_LAG: u64 = 64;
 /// The interval between checks of the voters and of the gossip keys.
-const TICK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why Raft cannot run on this host.
 #[derive(Debug, Error)]
@@ -90,7 +90,7 @@ impl Manager {
     ) -> Result<Self, Error> {
         let machine = StateMachine::new(log.clone())?;
         let is_sole_voter = log.is_sole_voter(host_id);
-        log.resign(host_id)?;
+        log.forget_leadership(host_id)?;
         let (config, transport) = (Arc::new(config(interval)), RaftTransport(connect));
         let raft =
             Raft::new(host_id, config, transport, log, machine.clone()).await.map_err(Box::new)?;
@@ -125,7 +125,7 @@ impl Manager {
     }
 
     /// Confirms leadership and waits until all committed entries are applied, for a linearizable read.
-    pub(crate) async fn catch_up(&self) -> Result<(), RpcError> {
+    pub(crate) async fn ensure_linearizable(&self) -> Result<(), RpcError> {
         match timeout(COMMIT_TIMEOUT, self.raft.ensure_linearizable()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)))) => {
@@ -140,7 +140,7 @@ impl Manager {
         let outdated_member =
             || self.machine.state().roster.lacks(required_version(&operation)).cloned();
         if outdated_member().is_some() {
-            self.catch_up().await?;
+            self.ensure_linearizable().await?;
         }
         if let Some(old) = outdated_member() {
             let name = old.name;
@@ -162,9 +162,9 @@ impl Manager {
 
     pub(crate) fn failure(&self) -> Option<Fatal<HostId>> {
         let metrics = self.raft.metrics();
-        let is_gone = metrics.has_changed().is_err();
+        let has_stopped = metrics.has_changed().is_err();
         let failure = metrics.borrow().running_state.clone().err();
-        failure.or_else(|| is_gone.then_some(Fatal::Panicked))
+        failure.or_else(|| has_stopped.then_some(Fatal::Panicked))
     }
 
     /// On the leader, keeps the Raft voters equal to the managers. It never returns.
@@ -176,10 +176,10 @@ impl Manager {
                 // A snapshot makes the CA available right at startup, which a manager needs to renew its own expired certificate.
                 let _ = self.raft.trigger().snapshot().await;
             }
-            let is_settled = self.step_membership().await;
+            let is_membership_final = self.step_membership().await;
             // openraft's periodic tick is enabled only during membership changes: a leader that has removed itself needs it to step down.
-            self.raft.runtime_config().tick(!is_settled);
-            if is_settled && has_snapshot {
+            self.raft.runtime_config().tick(!is_membership_final);
+            if is_membership_final && has_snapshot {
                 // An error means that Raft has stopped.
                 tokio::select! {
                     biased;
@@ -187,7 +187,7 @@ impl Manager {
                     _ = role.changed() => {}
                 }
             }
-            sleep(self.until_next(TICK)).await;
+            sleep(self.time_to_next_tick(CHECK_INTERVAL)).await;
         }
     }
 
@@ -199,12 +199,12 @@ impl Manager {
                 // Without a quorum, the next tick retries.
                 let _ = self.rotate_gossip_keys(false).await;
             }
-            sleep(self.until_next(TICK)).await;
+            sleep(self.time_to_next_tick(CHECK_INTERVAL)).await;
         }
     }
 
     /// The time until the next multiple of `period`, so that periodic tasks share their wake-ups.
-    pub(super) fn until_next(&self, period: Duration) -> Duration {
+    pub(super) fn time_to_next_tick(&self, period: Duration) -> Duration {
         let phase = self.started.elapsed().as_nanos() % period.as_nanos();
         period.saturating_sub(Duration::from_nanos(u64::try_from(phase).unwrap_or_default()))
     }
@@ -241,9 +241,11 @@ impl Manager {
         }
         // Only a learner that has caught up becomes a voter, or commits could stall.
         let last = metrics.last_log_index.unwrap_or_default();
-        let matched = |host: &HostId| Some((*metrics.replication.as_ref()?.get(host)?)?.index);
-        let is_ready =
-            |host: &HostId| matched(host).is_some_and(|index| index + MAX_LEARNER_LAG >= last);
+        let matched_index =
+            |host: &HostId| Some((*metrics.replication.as_ref()?.get(host)?)?.index);
+        let is_ready = |host: &HostId| {
+            matched_index(host).is_some_and(|index| index + MAX_LEARNER_LAG >= last)
+        };
         let hosts = desired.keys().filter(|&host| voters.contains(host) || is_ready(host));
         let hosts = match &membership.get_joint_config()[..] {
             // A joint configuration is completed first: moving to another one could remove this host halfway.
@@ -284,13 +286,13 @@ impl Manager {
     ) -> Option<Result<Vec<u8>, RpcError>> {
         let raft = &self.raft;
         Some(match path {
-            APPEND => dispatch(body, async |entries| raft.append_entries(entries).await).await,
-            VOTE => dispatch(body, async |vote| raft.vote(vote).await).await,
-            PRE_VOTE => {
+            APPEND_PATH => dispatch(body, async |entries| raft.append_entries(entries).await).await,
+            VOTE_PATH => dispatch(body, async |vote| raft.vote(vote).await).await,
+            PRE_VOTE_PATH => {
                 let answer = async |request| Ok::<_, Infallible>(self.would_vote(request).await);
                 dispatch(body, answer).await
             }
-            SNAPSHOT => {
+            SNAPSHOT_PATH => {
                 let install = async |SnapshotMessage { vote, meta, state }| {
                     let snapshot = Box::new(state.get().as_bytes().to_vec());
                     raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await

@@ -26,7 +26,7 @@ pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
 }
 
 /// Initializes an empty Raft log with the recovered state, and with `host` as the only voter. Returns that host's cluster view.
-pub(crate) async fn begin(
+pub(crate) async fn init_recovered_log(
     log: &LogStore,
     state: &State,
     host: HostId,

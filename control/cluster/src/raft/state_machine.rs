@@ -27,7 +27,7 @@ const RECENT_VIEWS: usize = 8;
 /// committed entries to the last snapshot. Clones share it.
 #[derive(Debug, Clone)]
 pub struct StateMachine {
-    applied: Rc<RefCell<Applied>>,
+    applied: Rc<RefCell<AppliedState>>,
     pub(crate) log: LogStore,
     /// Wakes the long polls at each change of the cluster view.
     pub(super) counters: Rc<watch::Sender<ViewCounters>>,
@@ -45,7 +45,7 @@ pub struct ViewCounters {
 }
 
 #[derive(Debug, Default)]
-struct Applied {
+struct AppliedState {
     state: State,
     last: Option<LogId>,
     membership: Membership,
@@ -54,7 +54,7 @@ struct Applied {
 impl StateMachine {
     /// Starts from the log's snapshot.
     pub fn new(log: LogStore) -> Result<Self, Error> {
-        let applied = log.snapshot().map(|snapshot| Applied::new(&snapshot)).transpose()?;
+        let applied = log.snapshot().map(|snapshot| AppliedState::new(&snapshot)).transpose()?;
         let applied = Rc::new(RefCell::new(applied.unwrap_or_default()));
         let machine = Self { applied, log, counters: Rc::default(), recent_views: Rc::default() };
         machine.notify();
@@ -69,7 +69,7 @@ impl StateMachine {
 
     /// The part of the view that is the same for all hosts, from the applied state.
     pub fn view(&self) -> View {
-        let Applied { state, membership, last } = &*self.applied.borrow();
+        let AppliedState { state, membership, last } = &*self.applied.borrow();
         View {
             revision: self.counters.borrow().general,
             leader: last.map(|last| last.leader_id.node_id),
@@ -101,8 +101,8 @@ impl StateMachine {
                     return Update::Neighbours { present, presence, stays };
                 }
                 let view = View { present: Some(present), presence, stays, ..self.view() };
-                let is_base = |old: &&View| known.is_whole && old.revision == known.general;
-                return match self.recent_views.borrow().iter().find(is_base) {
+                let is_known_view = |old: &&View| known.is_whole && old.revision == known.general;
+                return match self.recent_views.borrow().iter().find(is_known_view) {
                     Some(base) => view.changes_since(base),
                     None => Update::View(Box::new(view)),
                 };
@@ -130,7 +130,7 @@ impl StateMachine {
     }
 
     fn snapshot(&self) -> Result<Rc<Snapshot>, Error> {
-        let Applied { state, last, membership } = &*self.applied.borrow();
+        let AppliedState { state, last, membership } = &*self.applied.borrow();
         let snapshot_id = last.map_or_else(String::new, |last| last.to_string());
         let meta =
             SnapshotMeta { last_log_id: *last, last_membership: membership.clone(), snapshot_id };
@@ -141,7 +141,7 @@ impl StateMachine {
 
     fn install(&self, meta: SnapshotMeta<HostId, BasicNode>, state: Vec<u8>) -> Result<(), Error> {
         let snapshot = Snapshot { meta, state: serde_json::from_slice(&state)? };
-        let applied = Applied::new(&snapshot)?;
+        let applied = AppliedState::new(&snapshot)?;
         self.log.keep(Rc::new(snapshot))?;
         self.applied.replace(applied);
         self.notify();
@@ -149,7 +149,7 @@ impl StateMachine {
     }
 }
 
-impl Applied {
+impl AppliedState {
     /// The state revision, the membership's log ID and the leader. If any changes, all hosts get a new view.
     fn view_key(&self) -> (u64, Option<LogId>, Option<HostId>) {
         let leader = self.last.map(|last| last.leader_id.node_id);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn incremental_view_updates_stay_small_in_a_large_cluster() {
+    fn incremental_cluster_state_updates_stay_small_with_many_hosts() {
         testing::run_paused(async {
             let machine = new_machine();
             let request = |serial, op| testing::serve(HostId(1), serial, op);
@@ -312,7 +312,7 @@ mod tests {
 
     /// Publishing the first port makes all hosts join the same network at once.
     #[test]
-    fn view_updates_are_batched_when_many_hosts_join_a_network() {
+    fn cluster_state_updates_are_batched_when_many_hosts_join_a_network() {
         types::seed(67);
         testing::run_paused(async {
             let machine = new_machine();

@@ -20,10 +20,10 @@ use super::types::{RaftTypes, Vote};
 use crate::HostId;
 use crate::rpc::{RpcClient, RpcError};
 
-pub(crate) const APPEND: &str = "/v1/managers/append";
-pub(crate) const VOTE: &str = "/v1/managers/vote";
-pub(super) const PRE_VOTE: &str = "/v1/managers/pre-vote";
-pub(super) const SNAPSHOT: &str = "/v1/managers/snapshot";
+pub(crate) const APPEND_PATH: &str = "/v1/managers/append";
+pub(crate) const VOTE_PATH: &str = "/v1/managers/vote";
+pub(super) const PRE_VOTE_PATH: &str = "/v1/managers/pre-vote";
+pub(super) const SNAPSHOT_PATH: &str = "/v1/managers/snapshot";
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotMessage {
@@ -96,7 +96,7 @@ impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
         entries: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<HostId>, RaftRpcError> {
-        let response = self.link.call(APPEND, &entries).await.map_err(unreachable)?;
+        let response = self.link.call(APPEND_PATH, &entries).await.map_err(unreachable)?;
         let previous = entries.prev_log_id.map(|id| id.index);
         match response {
             AppendEntriesResponse::Success => {
@@ -120,7 +120,7 @@ impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
         request: VoteRequest<HostId>,
         _: RPCOption,
     ) -> Result<VoteResponse<HostId>, RaftRpcError> {
-        Ok(self.link.call(VOTE, &request).await.map_err(unreachable)?)
+        Ok(self.link.call(VOTE_PATH, &request).await.map_err(unreachable)?)
     }
 
     async fn full_snapshot(
@@ -132,7 +132,7 @@ impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
     ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
         let state = serde_json::from_slice(&snapshot).map_err(unreachable)?;
         let message = SnapshotMessage { vote, meta, state };
-        let response = timeout(option.hard_ttl(), self.link.call(SNAPSHOT, &message)).await;
+        let response = timeout(option.hard_ttl(), self.link.call(SNAPSHOT_PATH, &message)).await;
         Ok(response.map_err(unreachable)?.map_err(unreachable)?)
     }
 }

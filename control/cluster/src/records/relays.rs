@@ -15,9 +15,9 @@ use crate::state::network_members::NetworkPeers;
 /// A network with more other hosts than this uses relays.
 pub(crate) const RELAY_THRESHOLD: usize = 200;
 /// The out-degree of the de Bruijn graph.
-const DEGREE: u64 = 4;
+const RELAY_DEGREE: u64 = 4;
 /// 2⁶⁴ divided by the golden ratio. Its multiples spread consecutive host IDs evenly on the ring.
-const STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
+const GOLDEN_RATIO_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Whether a host is asked for its own records or for all that it has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,13 +59,14 @@ fn relays(host_id: HostId, peers: &BTreeSet<HostId>) -> BTreeSet<HostId> {
     let successor = |point| ring.range(point..).chain(&ring).next().map(|(_, host)| *host);
     let position = ring_position(host_id);
     let predecessor = ring.range(..position).next_back().or_else(|| ring.last_key_value());
-    let points = (0..DEGREE).map(|edge| position / DEGREE + edge * (u64::MAX / DEGREE));
-    let successors = points.chain([position]).filter_map(successor);
+    let ring_targets =
+        (0..RELAY_DEGREE).map(|edge| position / RELAY_DEGREE + edge * (u64::MAX / RELAY_DEGREE));
+    let successors = ring_targets.chain([position]).filter_map(successor);
     successors.chain(predecessor.map(|(_, host)| *host)).collect()
 }
 
 fn ring_position(host: HostId) -> u64 {
-    host.0.wrapping_mul(STRIDE)
+    host.0.wrapping_mul(GOLDEN_RATIO_MULTIPLIER)
 }
 
 #[cfg(test)]
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     /// The hops until all hosts have a record of `origin`, and the most subscribers of any host.
-    fn spread(hosts: &BTreeSet<HostId>, origin: HostId) -> (usize, usize) {
+    fn hops_and_max_fanout(hosts: &BTreeSet<HostId>, origin: HostId) -> (usize, usize) {
         let (mut subscribers, mut relays_by_host) = (BTreeMap::<_, usize>::new(), BTreeMap::new());
         for &id in hosts {
             let relays = relays(id, &(hosts - &[id].into()));
@@ -86,8 +87,9 @@ mod tests {
         assert!(hosts.len() == 2 || hosts.iter().all(|host| subscribers.get(host) > Some(&1)));
         let (mut reached, mut hops) = (BTreeSet::from([origin]), 0);
         while reached != *hosts {
-            let is_next = |host: &&HostId| !relays_by_host[host].is_disjoint(&reached);
-            let frontier: Vec<_> = hosts.difference(&reached).filter(is_next).copied().collect();
+            let pulls_from_reached = |host: &&HostId| !relays_by_host[host].is_disjoint(&reached);
+            let frontier: Vec<_> =
+                hosts.difference(&reached).filter(pulls_from_reached).copied().collect();
             assert!(!frontier.is_empty(), "{origin} does not reach all hosts");
             reached.extend(frontier);
             hops += 1;
@@ -102,7 +104,7 @@ mod tests {
         fn relay_graph_connects_all_hosts(
             hosts in prop::collection::btree_set((1..5_000_u64).prop_map(HostId), 2..400),
         ) {
-            spread(&hosts, *hosts.first().unwrap());
+            hops_and_max_fanout(&hosts, *hosts.first().unwrap());
         }
     }
 
@@ -113,7 +115,7 @@ mod tests {
         let survivors = hosts_before.clone().filter(|host| host.0 % 3 > 0);
         for hosts in [hosts_before.collect(), survivors.collect::<BTreeSet<_>>()] {
             for origin in [1, 67, 1_000].map(HostId) {
-                let (hops, max_subscribers) = spread(&hosts, origin);
+                let (hops, max_subscribers) = hops_and_max_fanout(&hosts, origin);
                 println!("{hops} hops, at most {max_subscribers} subscribe to one host");
                 assert!(hops <= 7 && max_subscribers <= 12);
             }

@@ -21,7 +21,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::relays::RecordScope;
-use super::signed_set::{Items, RecordSet, RecordSigner, SetDelta, SetError, SetVersion, Source};
+use super::signed_set::{
+    EncodedRecords, RecordSet, RecordSetId, RecordSigner, SetDelta, SetError, SetVersion,
+};
 use super::{LocalRecords, Records, RemoteRecords};
 use crate::HostId;
 use crate::pki::trust::ClusterTrust;
@@ -76,20 +78,20 @@ pub(crate) struct ReplicaStore {
     trust: ClusterTrust,
     state: RefCell<StoreState>,
     decoded: RefCell<BTreeMap<HostId, DecodedRecords>>,
-    own_changed: Notify,
-    any_changed: Notify,
+    own_set_changed: Notify,
+    any_set_changed: Notify,
 }
 
 struct StoreState {
     signer: RecordSigner,
     /// The store's version, which rises with any change.
     version: SetVersion,
-    sets: BTreeMap<Source, StoredSet>,
+    sets: BTreeMap<RecordSetId, StoredSet>,
     /// The local records that are in this host's signed sets.
-    signed: Records,
+    signed_records: Records,
     scope: SyncScope,
     /// The sets that were rejected for exceeding the size limit.
-    oversized: BTreeSet<Source>,
+    oversized_sets: BTreeSet<RecordSetId>,
 }
 
 #[derive(Debug, Default)]
@@ -136,9 +138,10 @@ impl ReplicaStore {
     ) -> Self {
         let version = SetVersion { boot_epoch, number: 0 };
         let scope = SyncScope { host, ..SyncScope::default() };
-        let (sets, signed, oversized, decoded, own_changed, any_changed) = Default::default();
-        let state = StoreState { signer, version, sets, signed, scope, oversized };
-        Self { trust, state: RefCell::new(state), decoded, own_changed, any_changed }
+        let (sets, signed_records, oversized_sets, decoded, own_set_changed, any_set_changed) =
+            Default::default();
+        let state = StoreState { signer, version, sets, signed_records, scope, oversized_sets };
+        Self { trust, state: RefCell::new(state), decoded, own_set_changed, any_set_changed }
     }
 
     /// Publishes the local records. Returns the hosts whose record sets became valid or invalid because this host's networks changed.
@@ -148,7 +151,7 @@ impl ReplicaStore {
         let mut changed_hosts = BTreeSet::new();
         if previous.networks != state.scope.local.networks {
             changed_hosts = state.update_active_sets();
-            self.wake();
+            self.wake_long_polls();
         }
         drop(state);
         self.sign_local_sets();
@@ -177,7 +180,7 @@ impl ReplicaStore {
         for (host, _) in self.decoded.borrow().iter().filter(|(_, set)| set.is_partial) {
             changed_hosts.insert(*host);
         }
-        self.wake();
+        self.wake_long_polls();
         self.sign_local_sets();
         changed_hosts
     }
@@ -189,10 +192,10 @@ impl ReplicaStore {
         } else if scope.dead.remove(&host) {
             version.number += 1;
             // These sets were not relayed while their host was dead, so their history is reset to have them sent in full.
-            for (_, stored) in sets.range_mut(sources_of(host)) {
+            for (_, stored) in sets.range_mut(set_ids_of(host)) {
                 stored.history = [(version.number, stored.set.version)].into();
             }
-            self.any_changed.notify_waiters();
+            self.any_set_changed.notify_waiters();
         }
     }
 
@@ -207,18 +210,18 @@ impl ReplicaStore {
         let empty_set = RecordSet::default();
         for &vni in old_sets.keys().chain(sets.keys()).collect::<BTreeSet<_>>() {
             let [old, new] = [&old_sets, &sets].map(|sets| sets.get(&vni).unwrap_or(&empty_set));
-            new.changes(old, |key, text| records.read(key, vni, text));
+            new.changes(old, |key, text| records.decode_into(key, vni, text));
         }
         let is_awaited =
             |source| state.scope.shares_network(source) && !state.sets.contains_key(&source);
         let networks = state.scope.local.networks.iter().copied();
         let awaited: BTreeSet<_> =
-            networks.filter(|&vni| is_awaited(Source { host, vni })).collect();
+            networks.filter(|&vni| is_awaited(RecordSetId { host, vni })).collect();
         let is_partial = !awaited.is_empty();
         if is_partial || !sets.is_empty() {
             decoded.insert(host, DecodedRecords { sets, records: records.clone(), is_partial });
         }
-        let is_cut = state.oversized.range(sources_of(host)).next().is_some();
+        let is_cut = state.oversized_sets.range(set_ids_of(host)).next().is_some();
         RemoteRecords { records, awaited, is_cut, hold: None }
     }
 
@@ -228,7 +231,11 @@ impl ReplicaStore {
         requester: HostId,
         request: &SyncRequest,
     ) -> Option<SyncResponse> {
-        let changed = if request.is_for_all() { &self.any_changed } else { &self.own_changed };
+        let changed = if request.wants_relayed_sets() {
+            &self.any_set_changed
+        } else {
+            &self.own_set_changed
+        };
         let wait_for_response = async {
             loop {
                 // Created before the check, so that no notification is missed.
@@ -258,14 +265,14 @@ impl ReplicaStore {
     pub(crate) fn apply_delta(&self, delta: SetDelta) -> Result<bool, SetError> {
         let is_new = self.state.borrow_mut().apply_delta(&self.trust, delta)?;
         if is_new {
-            self.any_changed.notify_waiters();
+            self.any_set_changed.notify_waiters();
         }
         Ok(is_new)
     }
 
     fn sign_local_sets(&self) {
         match self.state.borrow_mut().sign_local_sets() {
-            Ok(true) => self.wake(),
+            Ok(true) => self.wake_long_polls(),
             Ok(false) => {}
             Err(error) => {
                 tracing::error!(%error, "cannot publish this host's records to the cluster")
@@ -273,9 +280,9 @@ impl ReplicaStore {
         }
     }
 
-    fn wake(&self) {
-        self.own_changed.notify_waiters();
-        self.any_changed.notify_waiters();
+    fn wake_long_polls(&self) {
+        self.own_set_changed.notify_waiters();
+        self.any_set_changed.notify_waiters();
     }
 }
 
@@ -284,19 +291,19 @@ impl SyncRequest {
         self.wait.unwrap_or_default().clamp(ANTI_ENTROPY_INTERVAL, MAX_ANTI_ENTROPY_INTERVAL)
     }
 
-    fn is_for_all(&self) -> bool {
+    fn wants_relayed_sets(&self) -> bool {
         self.networks.values().any(|query| query.scope == RecordScope::All)
     }
 }
 
 impl SyncScope {
     /// Whether a record set is valid: its host shares the network with this host, and has not left it since signing the set.
-    fn is_current(&self, source: Source, epoch: u64) -> bool {
+    fn is_current(&self, source: RecordSetId, epoch: u64) -> bool {
         self.shares_network(source) && epoch >= self.epochs.of(source.host, source.vni)
     }
 
     /// Whether a host shares a network with this one. True if the managers have not reported that yet.
-    fn shares_network(&self, Source { host, vni }: Source) -> bool {
+    fn shares_network(&self, RecordSetId { host, vni }: RecordSetId) -> bool {
         let has_host = |peers: &NetworkPeers| match peers.get(&vni) {
             Some(hosts) => hosts.contains(&host),
             // The managers have not listed this network yet, so it may contain any host that shares another network with this one.
@@ -313,13 +320,13 @@ impl SyncScope {
     }
 }
 
-fn sources_of(host: HostId) -> std::ops::RangeInclusive<Source> {
-    Source { host, vni: 0 }..=Source { host, vni: u32::MAX }
+fn set_ids_of(host: HostId) -> std::ops::RangeInclusive<RecordSetId> {
+    RecordSetId { host, vni: 0 }..=RecordSetId { host, vni: u32::MAX }
 }
 
 impl StoreState {
-    fn sets_of(&self, host: HostId) -> btree_map::Range<'_, Source, StoredSet> {
-        self.sets.range(sources_of(host))
+    fn sets_of(&self, host: HostId) -> btree_map::Range<'_, RecordSetId, StoredSet> {
+        self.sets.range(set_ids_of(host))
     }
 
     /// Recomputes which sets are active. Returns the other hosts for which that has changed.
@@ -336,7 +343,7 @@ impl StoreState {
             }
             stored.is_retained()
         });
-        self.oversized.retain(|source| self.scope.shares_network(*source));
+        self.oversized_sets.retain(|source| self.scope.shares_network(*source));
         if !hosts.is_empty() {
             self.version.number = next_number;
         }
@@ -351,13 +358,13 @@ impl StoreState {
         let next_version = SetVersion { number: self.version.number + 1, ..self.version };
         let mut sets = Vec::new();
         for (vni, items) in self.pending_changes()? {
-            let source = Source { host, vni };
+            let source = RecordSetId { host, vni };
             let set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
             let set =
                 set.sign_changes(source, next_version, items, &self.signer, self.scope.epochs.own)?;
             sets.extend(set.map(|set| (source, set)));
         }
-        self.signed = self.scope.local.records.clone();
+        self.signed_records = self.scope.local.records.clone();
         for (source, set) in sets {
             self.version = next_version;
             self.insert_set(source, set);
@@ -366,18 +373,18 @@ impl StoreState {
     }
 
     /// For each local record set, the changes that are not signed yet. Every set has an entry, which may be empty.
-    fn pending_changes(&self) -> Result<BTreeMap<u32, Items>, SetError> {
+    fn pending_changes(&self) -> Result<BTreeMap<u32, EncodedRecords>, SetError> {
         let LocalRecords { records, networks } = &*self.scope.local;
         let existing: BTreeSet<_> =
             self.sets_of(self.scope.host).map(|(source, _)| source.vni).collect();
         let mut pending: BTreeMap<_, _> =
-            networks.union(&existing).map(|vni| (*vni, Items::new())).collect();
-        let changes = records.changes(&self.signed);
+            networks.union(&existing).map(|vni| (*vni, EncodedRecords::new())).collect();
+        let changes = records.changes(&self.signed_records);
         // A new set also needs the records that were published earlier.
         let is_new = !networks.is_subset(&existing);
-        let backlog =
+        let earlier_records =
             records.iter().take_while(|_| is_new).filter(|item| !existing.contains(&item.vni()));
-        for (item, exists) in changes.chain(backlog.map(|item| (item, true))) {
+        for (item, exists) in changes.chain(earlier_records.map(|item| (item, true))) {
             if let Some(items) = pending.get_mut(&item.vni()) {
                 items.insert(item.key(), exists.then(|| to_raw_value(item)).transpose()?);
             }
@@ -386,7 +393,7 @@ impl StoreState {
     }
 
     /// Stores a new version of a set, at the store's current version.
-    fn insert_set(&mut self, source: Source, set: RecordSet) {
+    fn insert_set(&mut self, source: RecordSetId, set: RecordSet) {
         let (size, epoch, updated_at) = (set.size(), set.epoch(), Instant::now());
         let is_active = self.scope.is_current(source, epoch);
         // An inactive set was not relayed, so its version history is dropped.
@@ -404,8 +411,11 @@ impl StoreState {
         let may_receive = |vni: &u32| self.scope.may_receive(requester, *vni);
         let version = request.networks.keys().all(may_receive).then_some(self.version);
         let (mut response, mut bytes) = (SyncResponse { version, sets: Vec::new() }, 0);
-        let candidates =
-            if request.is_for_all() { self.sets.range(..) } else { self.sets_of(local_host) };
+        let candidates = if request.wants_relayed_sets() {
+            self.sets.range(..)
+        } else {
+            self.sets_of(local_host)
+        };
         for (source, stored) in candidates {
             let Some(query) = request.networks.get(&source.vni) else { continue };
             let is_relayed = query.scope == RecordScope::All
@@ -445,8 +455,9 @@ impl StoreState {
         if !is_active {
             self.sets.retain(|_, stored| stored.is_retained());
         }
-        let size =
-            |(key, stored): (&Source, &StoredSet)| if *key == source { 0 } else { stored.size };
+        let size = |(key, stored): (&RecordSetId, &StoredSet)| {
+            if *key == source { 0 } else { stored.size }
+        };
         let other_bytes: usize = if is_active {
             self.sets_of(source.host).map(size).sum()
         } else {
@@ -454,10 +465,10 @@ impl StoreState {
             self.sets.iter().filter(|(_, stored)| !stored.is_active).map(size).sum()
         };
         if other_bytes + set.size() > MAX_BYTES_PER_HOST {
-            self.oversized.extend(is_active.then_some(source));
+            self.oversized_sets.extend(is_active.then_some(source));
             return Err(SetError::TooLarge);
         }
-        self.oversized.remove(&source);
+        self.oversized_sets.remove(&source);
         self.version.number += 1;
         self.insert_set(source, set);
         Ok(true)

@@ -48,7 +48,7 @@ pub(crate) struct SetVersion {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Source {
+pub(crate) struct RecordSetId {
     pub(crate) host: HostId,
     pub(crate) vni: u32,
 }
@@ -85,12 +85,12 @@ struct Entry {
 }
 
 /// Encoded records by key, with `None` for a removal.
-pub(crate) type Items = BTreeMap<String, Option<Box<RawValue>>>;
+pub(crate) type EncodedRecords = BTreeMap<String, Option<Box<RawValue>>>;
 
 /// The part of a record set that another host lacks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SetDelta {
-    pub(crate) source: Source,
+    pub(crate) source: RecordSetId,
     #[serde(rename = "edition")]
     pub(crate) version: SetVersion,
     oldest: u64,
@@ -138,16 +138,16 @@ impl RecordSet {
     /// nothing changes.
     pub(crate) fn sign_changes(
         &self,
-        source: Source,
+        source: RecordSetId,
         version: SetVersion,
-        mut items: Items,
+        mut items: EncodedRecords,
         signer: &RecordSigner,
         epoch: u64,
     ) -> Result<Option<Self>, SetError> {
         let epoch = (epoch > 0).then(|| to_raw_value(&epoch)).transpose()?;
         items.insert(MEMBERSHIP_EPOCH_KEY.to_owned(), epoch);
         items.insert(CERTIFICATE_KEY.to_owned(), Some(to_raw_value(&signer.certificate)?));
-        items.retain(|key, item| item.as_deref().map(RawValue::get) != self.text_of(key));
+        items.retain(|key, item| item.as_deref().map(RawValue::get) != self.json_of(key));
         if items.is_empty() {
             return Ok(None);
         }
@@ -170,7 +170,7 @@ impl RecordSet {
     }
 
     /// The update for a host that has the `known` version, or no version.
-    pub(crate) fn delta_since(&self, source: Source, known: Option<SetVersion>) -> SetDelta {
+    pub(crate) fn delta_since(&self, source: RecordSetId, known: Option<SetVersion>) -> SetDelta {
         let Self { version, oldest, ref signature, .. } = *self;
         let known =
             known.filter(|old| old.boot_epoch == version.boot_epoch && old.number >= oldest);
@@ -197,11 +197,11 @@ impl RecordSet {
         if !is_whole && oldest != self.oldest {
             new_set.prune_tombstones(oldest)?;
         }
-        let presented = new_set.text_of(CERTIFICATE_KEY).ok_or(SetError::Unsigned)?;
-        let chain: String = serde_json::from_str(presented)?;
+        let certificate_json = new_set.json_of(CERTIFICATE_KEY).ok_or(SetError::Unsigned)?;
+        let chain: String = serde_json::from_str(certificate_json)?;
         let certificate = der(&chain)?;
-        let is_known = self.text_of(CERTIFICATE_KEY) == Some(presented);
-        if !is_known && trust.authenticate_pem(&chain, now)?.host != source.host {
+        let is_same_signer = self.json_of(CERTIFICATE_KEY) == Some(certificate_json);
+        if !is_same_signer && trust.authenticate_pem(&chain, now)?.host != source.host {
             return Err(SetError::Foreign);
         }
         EndEntityCert::try_from(&certificate)?.verify_signature(
@@ -223,7 +223,7 @@ impl RecordSet {
     }
 
     pub(crate) fn epoch(&self) -> u64 {
-        self.text_of(MEMBERSHIP_EPOCH_KEY).and_then(|text| text.parse().ok()).unwrap_or_default()
+        self.json_of(MEMBERSHIP_EPOCH_KEY).and_then(|text| text.parse().ok()).unwrap_or_default()
     }
 
     /// An upper bound of the set's memory, in bytes.
@@ -232,7 +232,7 @@ impl RecordSet {
     }
 
     /// The JSON of the record under a key.
-    fn text_of(&self, key: &str) -> Option<&str> {
+    fn json_of(&self, key: &str) -> Option<&str> {
         self.leaves.get(&leaf_index(key))?.entries.get(key)?.text()
     }
 
@@ -271,7 +271,7 @@ impl RecordSet {
         Ok(())
     }
 
-    fn signed_data(&self, source: Source) -> Result<Vec<u8>, SetError> {
+    fn signed_data(&self, source: RecordSetId) -> Result<Vec<u8>, SetError> {
         let mut text = serde_json::to_vec(&(SIGNATURE_CONTEXT, source, self.version, self.oldest))?;
         self.leaves.values().for_each(|leaf| text.extend_from_slice(&leaf.digest));
         Ok(text)
@@ -314,6 +314,6 @@ fn leaf_index(key: &str) -> u8 {
 
 /// An upper bound of the memory that JSON text takes once it is parsed, in bytes.
 fn size(text: &[u8]) -> usize {
-    let parts = text.iter().filter(|byte| b",[{".contains(byte)).count();
-    text.len() + JSON_VALUE_OVERHEAD * (1 + parts)
+    let value_count = text.iter().filter(|byte| b",[{".contains(byte)).count();
+    text.len() + JSON_VALUE_OVERHEAD * (1 + value_count)
 }

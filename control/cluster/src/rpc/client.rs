@@ -30,7 +30,7 @@ pub(crate) struct RpcClient {
     tls: Arc<ClientConfig>,
     connection: Option<SendRequest<Full<Bytes>>>,
     /// Whether `connection` was just opened and has not carried a request yet.
-    is_fresh: bool,
+    is_unused: bool,
     keepalive: Option<Duration>,
     /// The timeout of the TCP handshake.
     pub(super) handshake_timeout: Duration,
@@ -39,7 +39,7 @@ pub(crate) struct RpcClient {
 impl RpcClient {
     pub(crate) fn new(to: SocketAddr, tls: Arc<ClientConfig>) -> Self {
         let handshake_timeout = CONNECT_TIMEOUT;
-        Self { to, tls, connection: None, is_fresh: false, keepalive: None, handshake_timeout }
+        Self { to, tls, connection: None, is_unused: false, keepalive: None, handshake_timeout }
     }
 
     /// Sends TCP keepalives after this much silence, and fails after twice as much.
@@ -61,7 +61,7 @@ impl RpcClient {
 
     /// Connects now, so that the caller knows whether the next request was sent.
     pub(crate) async fn open(&mut self) -> Result<(), RpcError> {
-        (self.connection, self.is_fresh) = (Some(self.connect_in_time().await?), true);
+        (self.connection, self.is_unused) = (Some(self.connect_in_time().await?), true);
         Ok(())
     }
 
@@ -72,12 +72,12 @@ impl RpcClient {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
-        let is_fresh = std::mem::take(&mut self.is_fresh);
+        let is_unused = std::mem::take(&mut self.is_unused);
         let body = Full::new(Bytes::from(serde_json::to_vec(body)?));
         let request = Request::post(path).header(HOST, "heddle").body(body);
         let request = request.map_err(RpcError::refused)?;
         let is_usable = |connection: &SendRequest<_>| {
-            connection.is_ready() || is_fresh && !connection.is_closed()
+            connection.is_ready() || is_unused && !connection.is_closed()
         };
         let mut connection = match self.connection.take().filter(is_usable) {
             Some(connection) => connection,

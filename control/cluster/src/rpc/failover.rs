@@ -44,7 +44,7 @@ impl ManagerClient {
     ) -> Result<T, RpcError> {
         let started = Instant::now();
         let attempt = async |to| self.connect(to, started).call(path, body).await;
-        Ok(try_each(&self.addresses, attempt).await?.0)
+        Ok(try_each_manager(&self.addresses, attempt).await?.0)
     }
 
     /// [`Self::call`] for a change. Its error says whether the change may still be applied. Also returns
@@ -65,7 +65,7 @@ impl ManagerClient {
             may_have_arrived.set(had_arrived || is_uncertain);
             response
         };
-        match try_each(&self.addresses, attempt).await {
+        match try_each_manager(&self.addresses, attempt).await {
             Err(error) if error.is_transient() && may_have_arrived.get() => {
                 Err(RpcError::Uncertain(Box::new(error)))
             }
@@ -74,15 +74,16 @@ impl ManagerClient {
     }
 
     fn connect(&self, to: SocketAddr, started: Instant) -> RpcClient {
-        let is_early = started.elapsed() < CONNECT_TIMEOUT;
+        let is_early_attempt = started.elapsed() < CONNECT_TIMEOUT;
         let mut client = RpcClient::new(to, Arc::clone(&self.tls));
-        client.handshake_timeout = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
+        client.handshake_timeout =
+            if is_early_attempt { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
         client
     }
 }
 
 /// The failover loop, independent of the transport.
-pub(crate) async fn try_each<T>(
+pub(crate) async fn try_each_manager<T>(
     managers: &watch::Sender<Vec<SocketAddr>>,
     attempt: impl AsyncFn(SocketAddr) -> Result<T, RpcError>,
 ) -> Result<(T, SocketAddr), RpcError> {
@@ -100,13 +101,13 @@ pub(crate) async fn try_each<T>(
                 Err(failure) if failure.is_transient() => {
                     // A seed without a port is tried at two ports, of which one is closed. That error must not hide a more
                     // informative one.
-                    let is_closed = matches!(failure, RpcError::Unreachable(..));
-                    if is_closed || failure.is_rejection() {
+                    let is_port_closed = matches!(failure, RpcError::Unreachable(..));
+                    if is_port_closed || failure.is_rejection() {
                         unusable.insert(to);
                     } else {
                         unusable.remove(&to);
                     }
-                    if !(is_closed && last_error.is_rejection()) {
+                    if !(is_port_closed && last_error.is_rejection()) {
                         last_error = failure;
                     }
                     if last_error.is_rejection()

@@ -56,7 +56,7 @@ pub enum RpcError {
     #[error("connection to {0} lost: {1}")]
     Broken(SocketAddr, hyper::Error),
     /// The host is not the leader. This has the leader's address, if it is known.
-    #[error("{}", elsewhere(*.0))]
+    #[error("{}", not_leader_message(*.0))]
     Elsewhere(Option<SocketAddr>),
     /// This host does not belong to the cluster any more.
     #[error("this host was removed from the cluster")]
@@ -91,7 +91,7 @@ impl RpcError {
     }
 }
 
-fn elsewhere(leader: Option<SocketAddr>) -> String {
+fn not_leader_message(leader: Option<SocketAddr>) -> String {
     match leader {
         Some(leader) => format!("the leader is the manager at {leader}"),
         None => "the cluster has no leader: no majority of its managers is reachable".to_owned(),

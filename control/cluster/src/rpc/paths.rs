@@ -39,8 +39,8 @@ pub(crate) const STATUS_PATH: &str = "/v1/status";
 /// Returns a member's cached cluster `View`, for recovery from a lost quorum.
 pub(crate) const KNOWN_VIEW_PATH: &str = "/v1/recovery/view";
 
-/// Returns a member's networks, address blocks and ports as `Holdings`, for recovery from a lost quorum.
-pub(crate) const HOLDINGS_PATH: &str = "/v1/recovery/holdings";
+/// Returns a member's networks, address blocks and ports as `MemberAllocations`, for recovery from a lost quorum.
+pub(crate) const MEMBER_ALLOCATIONS_PATH: &str = "/v1/recovery/holdings";
 
 /// Long poll for records: takes a `SyncRequest` and returns a `SyncResponse`, or nothing on
 /// timeout.

@@ -18,10 +18,10 @@ const MAX_WRITES_UNTIL_FULL: u32 = 12;
 
 /// A disk with one large file, which a database writes in place, and a directory with small ones.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Disk(Arc<Mutex<Content>>);
+pub(super) struct Disk(Arc<Mutex<DiskContent>>);
 
 #[derive(Debug, Default)]
-struct Content {
+struct DiskContent {
     /// The large file, including unsynced writes.
     current: Vec<u8>,
     /// The large file as it would survive a power loss.
@@ -86,7 +86,8 @@ impl Disk {
 
     fn synced(synced: Vec<u8>, small_files: SmallFiles, writes_left: Option<u32>) -> Self {
         let current = synced.clone();
-        let content = Content { current, synced, small_files, writes_left, ..Content::default() };
+        let content =
+            DiskContent { current, synced, small_files, writes_left, ..DiskContent::default() };
         Self(Arc::new(Mutex::new(content)))
     }
 
@@ -99,12 +100,12 @@ impl Disk {
         self.content().writes_left == Some(0)
     }
 
-    fn content(&self) -> MutexGuard<'_, Content> {
+    fn content(&self) -> MutexGuard<'_, DiskContent> {
         self.0.lock().unwrap()
     }
 
     /// Locks the content for a write, unless the disk is full.
-    fn lock_for_write(&self) -> Result<MutexGuard<'_, Content>, Error> {
+    fn lock_for_write(&self) -> Result<MutexGuard<'_, DiskContent>, Error> {
         let mut content = self.content();
         if let Some(writes_left) = &mut content.writes_left {
             *writes_left = writes_left.checked_sub(1).ok_or(ErrorKind::StorageFull)?;
@@ -148,7 +149,7 @@ impl StorageBackend for Disk {
     }
 
     fn sync_data(&self) -> Result<(), Error> {
-        let Content { synced, unsynced, .. } = &mut *self.content();
+        let DiskContent { synced, unsynced, .. } = &mut *self.content();
         unsynced.drain(..).for_each(|change| change.apply(synced));
         Ok(())
     }

@@ -28,13 +28,13 @@ use crate::raft::manager::Manager;
 use crate::raft::types::Random;
 use crate::raft::view::View;
 use crate::rpc::RpcError;
-use crate::rpc::failover::try_each;
+use crate::rpc::failover::try_each_manager;
 use crate::state::{RaftOperation, Reply, Request};
 use crate::testing::{publish, subnet};
 use crate::{AddressBlock, HeldGrants, HostId};
 
 /// The interval between refills of the local pool.
-const TICK: Duration = Duration::from_secs(1);
+const POOL_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_UPTIME_MS: u64 = 12_000;
 const MAX_DOWNTIME_MS: u64 = 2_000;
 const MAX_REQUESTS_PER_CONTAINER: usize = 8;
@@ -78,7 +78,7 @@ impl Host {
     async fn run(self) {
         loop {
             while self.world.disk(self.id).is_full() {
-                sleep(TICK).await;
+                sleep(POOL_REFILL_INTERVAL).await;
             }
             let disk = self.world.disk(self.id);
             let grants = Rc::new(GrantStore::open(disk.clone()).expect("what was synced is there"));
@@ -95,7 +95,7 @@ impl Host {
             tokio::select! {
                 biased;
                 () = client.run(self.id) => unreachable!("the daemon holds a sender"),
-                is_over = daemon.run_with_faults() => if is_over { return },
+                has_converged = daemon.run_with_faults() => if has_converged { return },
             }
         }
     }
@@ -118,7 +118,7 @@ impl Daemon {
         host.world.checker.borrow_mut().start(host.id, grants, &leases);
         let mut ipam = Ipam::restore(ipam::QUARANTINE, leases, host.world.elapsed());
         for network in host.view_cache.borrow().networks.values() {
-            ipam.set_network(&settings(network));
+            ipam.set_network(&network_config(network));
         }
         let (store, ipam) = (RefCell::new(store), RefCell::new(ipam));
         let (releases, has_failed) = Default::default();
@@ -137,17 +137,17 @@ impl Daemon {
             if is_settled && world.grants_of(*id) == Some(sorted(self.held.borrow().clone())) {
                 return true;
             }
-            sleep(TICK).await;
+            sleep(POOL_REFILL_INTERVAL).await;
         }
         false
     }
 
-    fn is_over(&self) -> bool {
+    fn should_stop(&self) -> bool {
         self.has_failed.get() || self.host.world.elapsed() >= FAULT_PERIOD
     }
 
     async fn run_workload(&self) {
-        while !self.is_over() {
+        while !self.should_stop() {
             if let Some(op) = self.random_step().await {
                 let _ = self.request_grant(op).await;
             }
@@ -183,7 +183,7 @@ impl Daemon {
     }
 
     async fn maintain_pool(&self) {
-        while !self.is_over() {
+        while !self.should_stop() {
             let replies: Vec<_> =
                 self.rebalance().into_iter().map(|op| self.request_grant(op)).collect();
             for reply in replies {
@@ -192,7 +192,7 @@ impl Daemon {
             if let Some(view) = self.host.world.view_for(self.host.id).await {
                 self.apply_view(view);
             }
-            sleep(TICK).await;
+            sleep(POOL_REFILL_INTERVAL).await;
         }
     }
 
@@ -225,7 +225,7 @@ impl Daemon {
         let mut records: Vec<_> =
             deleted.iter().flat_map(|name| ipam.remove_network(name)).collect();
         for network in cached.networks.values() {
-            records.extend(ipam.set_network(&settings(network)));
+            records.extend(ipam.set_network(&network_config(network)));
         }
         self.write(&records);
     }
@@ -257,8 +257,9 @@ impl Daemon {
 
     fn update_assignable_blocks(&self) {
         let held = self.held.borrow();
-        let choice = self.releases.borrow_mut().choice(&held.slices, Instant::now().into_std());
-        self.ipam.borrow_mut().choose_from(choice);
+        let assignable_blocks =
+            self.releases.borrow_mut().choice(&held.slices, Instant::now().into_std());
+        self.ipam.borrow_mut().choose_from(assignable_blocks);
     }
 
     async fn start(&self, network: &str, requested: Option<IpAddr>) {
@@ -269,9 +270,13 @@ impl Daemon {
             let Some(definition) = definition else { return };
             let blocks = self.releases.borrow().left_of(self.held.borrow().slices.clone());
             let now = self.host.world.elapsed();
-            let demand = (&static_addresses[..], requested.is_none());
-            let missing =
-                local_pool::missing(&self.ipam.borrow(), (&definition, &blocks), demand, now);
+            let address_request = (&static_addresses[..], requested.is_none());
+            let missing = local_pool::missing(
+                &self.ipam.borrow(),
+                (&definition, &blocks),
+                address_request,
+                now,
+            );
             let Some(op) = missing else {
                 let owner = format!("{network}-{}", Random.r#gen::<u32>());
                 let mut ipam = self.ipam.borrow().clone();
@@ -316,11 +321,11 @@ impl Daemon {
     /// Commits a lease or release, which takes effect once it is on disk.
     fn commit(&self, ipam: Ipam, record: Record) {
         let Host { id, world, view_cache } = &self.host;
-        world.checker.borrow_mut().begin(*id, &record);
+        world.checker.borrow_mut().begin_write(*id, &record);
         if self.write(std::slice::from_ref(&record)) {
             self.ipam.replace(ipam);
             let vni = view_cache.borrow().networks[&record.network].vni;
-            world.checker.borrow_mut().end(*id, vni, world.elapsed());
+            world.checker.borrow_mut().finish_write(*id, vni, world.elapsed());
         }
     }
 
@@ -357,7 +362,9 @@ pub(super) fn sorted(mut held: HeldGrants) -> HeldGrants {
     held
 }
 
-fn settings(NetworkDefinition { name, vni, subnets, .. }: &NetworkDefinition) -> config::Network {
+fn network_config(
+    NetworkDefinition { name, vni, subnets, .. }: &NetworkDefinition,
+) -> config::Network {
     let body = json!({ "name": name, "driver": "overlay", "vni": vni, "subnets": subnets });
     config::Network::from_json(body).unwrap()
 }
@@ -393,7 +400,8 @@ impl AllocTransport for SimulatedTransport {
     async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
         let world = &self.host.world;
         world.calls.borrow_mut().begin(world, request);
-        let attempts = try_each(&self.managers, async |addr| self.submit(addr, request).await);
+        let attempts =
+            try_each_manager(&self.managers, async |addr| self.submit(addr, request).await);
         let ((index, reply), _) = attempts.await?;
         world.calls.borrow_mut().end(world, request, index, &reply);
         Ok(reply)

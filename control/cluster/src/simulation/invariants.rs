@@ -53,12 +53,12 @@ impl InvariantChecker {
         self.check();
     }
 
-    pub(super) fn begin(&mut self, id: HostId, record: &Record) {
+    pub(super) fn begin_write(&mut self, id: HostId, record: &Record) {
         self.in_flight.insert(id, record.clone());
     }
 
     /// Notes that a host has finished writing its pending lease record. `vni` is that of the record's network.
-    pub(super) fn end(&mut self, id: HostId, vni: u32, now: Duration) {
+    pub(super) fn finish_write(&mut self, id: HostId, vni: u32, now: Duration) {
         let Record { network, address, lease } = self.in_flight.remove(&id).unwrap();
         let lease = lease.unwrap();
         let (key, container) = ((network, address), (id, lease.owner));

@@ -65,7 +65,7 @@ impl Calls {
     /// Records a reply, with its log index.
     pub(super) fn end(&mut self, world: &World, request: &Request, index: u64, reply: &Reply) {
         let Reply::Done { serial, answers } = reply else { return };
-        let (end, are_clocks_synced) = (self.now(world), world.clocks.borrow().is_empty());
+        let (end, are_clocks_synced) = (self.now(world), world.clock_offsets.borrow().is_empty());
         let key = (request.session.start, *serial);
         let review = answers.iter().find_map(|answer| match answer {
             Ok(Grant::All(held)) => Some(held),
@@ -109,7 +109,7 @@ fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
     });
     let mut search =
         Search { calls, search_order, dead_ends: HashSet::new(), longest: (0, Vec::new()) };
-    if search.extend(&mut vec![false; calls.len()], &Model::default(), Duration::ZERO) {
+    if search.try_linearize(&mut vec![false; calls.len()], &Model::default(), Duration::ZERO) {
         return Ok(());
     }
     Err(search.longest.1.iter().map(|&call| calls[call].clone()).collect())
@@ -117,7 +117,7 @@ fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
 
 impl Search<'_> {
     /// Whether the remaining calls can be linearized. `latest` is the latest start time of the calls that are already applied.
-    fn extend(&mut self, applied: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
+    fn try_linearize(&mut self, applied: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
         let calls = self.calls;
         let remaining = || (0..calls.len()).filter(|&call| !applied[call]);
         let is_answered = |call: &usize| matches!(calls[*call].outcome, Outcome::Answers(..));
@@ -145,7 +145,7 @@ impl Search<'_> {
                 && (is_answered(&call) || new_model != *model);
             if is_candidate {
                 applied[call] = true;
-                if self.extend(applied, &new_model, latest.max(calls[call].begin)) {
+                if self.try_linearize(applied, &new_model, latest.max(calls[call].begin)) {
                     return true;
                 }
                 applied[call] = false;
@@ -164,7 +164,7 @@ impl Call {
                 let mut results = self.ops.iter().zip(answers);
                 results.all(|(op, answer)| match answer {
                     Ok(grant) => model.grant(self, op, grant),
-                    Err(refusal) => model.refuse(self, op, refusal),
+                    Err(refusal) => model.is_valid_error(self, op, refusal),
                 })
             }
             Outcome::Review(later) => {
@@ -198,20 +198,20 @@ mod tests {
         AllocRequest::Unpublish { protocol: 6, port: 80, service: "web".to_owned() }
     }
 
-    fn granted() -> Outcome {
+    fn port_granted() -> Outcome {
         answer(Ok(super::super::port_grant(80)))
     }
 
-    fn taken(by: u64) -> Outcome {
+    fn port_taken_by(by: u64) -> Outcome {
         let (service, host) = ("web".to_owned(), HostId(by));
         answer(Err(AllocError::PortTaken { port: 80, service, host }))
     }
 
     #[test]
     fn port_granted_to_two_hosts_is_not_linearizable() {
-        let grant = call(1, (0, 2), publish(), granted());
-        assert!(linearize(&[grant.clone(), call(2, (1, 3), publish(), taken(1))]).is_ok());
-        let second = call(2, (4, 5), publish(), granted());
+        let grant = call(1, (0, 2), publish(), port_granted());
+        assert!(linearize(&[grant.clone(), call(2, (1, 3), publish(), port_taken_by(1))]).is_ok());
+        let second = call(2, (4, 5), publish(), port_granted());
         assert!(linearize(&[grant.clone(), second.clone()]).is_err());
         let release = |time| call(1, time, unpublish(), answer(Ok(Grant::Done)));
         assert!(linearize(&[grant.clone(), second.clone(), release((3, 9))]).is_ok());
@@ -221,18 +221,30 @@ mod tests {
 
     #[test]
     fn request_without_a_reply_may_or_may_not_have_been_applied() {
-        let lost = |time, op, held| call(1, time, op, Outcome::Review(held));
-        let rival_call = |time, outcome| call(2, time, publish(), outcome);
+        let unanswered_call = |time, op, held| call(1, time, op, Outcome::Review(held));
+        let competing_call = |time, outcome| call(2, time, publish(), outcome);
         let held = vec![super::super::port_grant(80)];
-        assert!(linearize(&[lost((0, 5), publish(), held), rival_call((1, 2), taken(1))]).is_ok());
-        let unapplied = lost((0, 5), publish(), Vec::new());
-        assert!(linearize(&[unapplied, rival_call((1, 2), granted())]).is_ok());
-        assert!(linearize(&[rival_call((1, 2), taken(1))]).is_err());
-        let prefix = [call(1, (0, 1), publish(), granted()), lost((2, 5), unpublish(), Vec::new())];
-        let rival_calls = |second| [rival_call((3, 4), taken(1)), rival_call(second, granted())];
-        assert!(linearize(&[prefix.clone(), rival_calls((6, 7))].concat()).is_ok());
+        assert!(
+            linearize(&[
+                unanswered_call((0, 5), publish(), held),
+                competing_call((1, 2), port_taken_by(1))
+            ])
+            .is_ok()
+        );
+        let unapplied = unanswered_call((0, 5), publish(), Vec::new());
+        assert!(linearize(&[unapplied, competing_call((1, 2), port_granted())]).is_ok());
+        assert!(linearize(&[competing_call((1, 2), port_taken_by(1))]).is_err());
+        let prefix = [
+            call(1, (0, 1), publish(), port_granted()),
+            unanswered_call((2, 5), unpublish(), Vec::new()),
+        ];
+        let competing_calls = |second| {
+            [competing_call((3, 4), port_taken_by(1)), competing_call(second, port_granted())]
+        };
+        assert!(linearize(&[prefix.clone(), competing_calls((6, 7))].concat()).is_ok());
         // A request cannot take effect after the restart.
-        let late_calls = [rival_call((6, 7), taken(1)), rival_call((8, 9), granted())];
+        let late_calls =
+            [competing_call((6, 7), port_taken_by(1)), competing_call((8, 9), port_granted())];
         assert!(linearize(&[prefix, late_calls].concat()).is_err());
     }
 }

@@ -48,12 +48,12 @@ fn port_grant(port: u16) -> Grant {
 
 /// Injects random faults during the fault period, and then repairs everything.
 async fn inject_faults(world: &Rc<World>) {
-    let pick = || HostId(Random.gen_range(1..=MANAGERS));
+    let random_manager = || HostId(Random.gen_range(1..=MANAGERS));
     while world.elapsed() < FAULT_PERIOD {
         sleep(Duration::from_millis(Random.gen_range(100..2_000))).await;
         match Random.gen_range(0..11) {
             0 | 1 => {
-                let id = pick();
+                let id = random_manager();
                 world.prepare_crash(id).await;
                 world.crash(id);
             }
@@ -64,32 +64,37 @@ async fn inject_faults(world: &Rc<World>) {
                 let partitioned: Vec<_> = hosts().filter(|_| Random.gen_range(0..3) == 0).collect();
                 // Some partitions are one-way.
                 let is_two_way = Random.r#gen::<bool>();
-                let is_cut = |(from, to): &(HostId, HostId)| {
+                let is_blocked = |(from, to): &(HostId, HostId)| {
                     let is_inside = partitioned.contains(from);
                     is_inside != partitioned.contains(to) && (is_two_way || is_inside)
                 };
                 let links = hosts().flat_map(|from| hosts().map(move |to| (from, to)));
-                world.cut(links.filter(is_cut));
+                world.cut(links.filter(is_blocked));
             }
             6 => {
-                world.loss.set(Random.gen_range(0..300));
-                world.duplicates.set(Random.gen_range(0..300));
+                world.loss_per_mille.set(Random.gen_range(0..300));
+                world.duplicates_per_mille.set(Random.gen_range(0..300));
             }
             7 => {
                 let time = Duration::from_secs(Random.gen_range(0..1_000));
-                world.clocks.borrow_mut().insert(pick(), time);
+                world.clock_offsets.borrow_mut().insert(random_manager(), time);
             }
             _ => {
                 let role = if Random.r#gen() { Role::Manager } else { Role::Worker };
-                let change = RaftOperation::Change(Change::Appoint { host: pick(), role });
+                let change =
+                    RaftOperation::Change(Change::Appoint { host: random_manager(), role });
                 // The request goes to a random manager, which may not be the leader.
-                let _ = timeout(REPLY_TIMEOUT, world.submit((pick(), pick()), change)).await;
+                let _ = timeout(
+                    REPLY_TIMEOUT,
+                    world.submit((random_manager(), random_manager()), change),
+                )
+                .await;
             }
         }
     }
     world.cut([]);
-    world.loss.set(0);
-    world.duplicates.set(0);
+    world.loss_per_mille.set(0);
+    world.duplicates_per_mille.set(0);
     world.restore();
 }
 
@@ -221,7 +226,7 @@ fn a_new_leader_is_elected_within_three_simulated_seconds() {
 }
 
 #[test]
-fn losses_and_an_isolated_follower_cause_no_election() {
+fn packet_loss_and_an_isolated_raft_follower_cause_no_election() {
     for_each_seed(&seeds(20), |seed| {
         with_voters(seed, async |world| {
             let initial = leader_and_term(world, HostId(2));
@@ -230,7 +235,7 @@ fn losses_and_an_isolated_follower_cause_no_election() {
             sleep(Duration::from_secs(8)).await;
             world.cut([]);
             sleep(Duration::from_secs(3)).await;
-            world.loss.set(20);
+            world.loss_per_mille.set(20);
             sleep(Duration::from_secs(60)).await;
             assert_eq!(leader_and_term(world, HostId(2)), initial);
         });

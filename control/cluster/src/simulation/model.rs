@@ -92,7 +92,12 @@ impl Model {
     }
 
     /// Whether this error is a valid result of the operation.
-    pub(super) fn refuse(&self, call: &Call, op: &AllocRequest, refusal: &AllocError) -> bool {
+    pub(super) fn is_valid_error(
+        &self,
+        call: &Call,
+        op: &AllocRequest,
+        refusal: &AllocError,
+    ) -> bool {
         let lookup = |name: &String| self.networks.get(name);
         match (op, refusal) {
             (CreateNetwork { name, .. }, AllocError::Exists(_)) => lookup(name).is_some(),

@@ -22,7 +22,7 @@ use super::linearizability::Calls;
 use crate::ipam::allocator::Grant;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::Manager;
-use crate::raft::transport::{APPEND, RaftLink, VOTE};
+use crate::raft::transport::{APPEND_PATH, RaftLink, VOTE_PATH};
 use crate::raft::types::Random;
 use crate::raft::view::View;
 use crate::rpc::RpcError;
@@ -37,17 +37,17 @@ pub(super) struct World {
     disks: RefCell<BTreeMap<HostId, Disk>>,
     running: RefCell<BTreeMap<HostId, RunningManager>>,
     /// The hosts without power.
-    down: RefCell<BTreeSet<HostId>>,
+    powered_off: RefCell<BTreeSet<HostId>>,
     /// The view of each host that may be a manager.
     views: RefCell<BTreeMap<HostId, View>>,
     /// The blocked paths, as sender and receiver.
-    cuts: RefCell<BTreeSet<(HostId, HostId)>>,
+    blocked_paths: RefCell<BTreeSet<(HostId, HostId)>>,
     /// The message loss, per thousand.
-    pub(super) loss: Cell<u32>,
+    pub(super) loss_per_mille: Cell<u32>,
     /// The share of Raft messages that are duplicated up to seconds later, per thousand.
-    pub(super) duplicates: Cell<u32>,
+    pub(super) duplicates_per_mille: Cell<u32>,
     /// The clock offset of each manager.
-    pub(super) clocks: RefCell<BTreeMap<HostId, Duration>>,
+    pub(super) clock_offsets: RefCell<BTreeMap<HostId, Duration>>,
     pub(super) checker: RefCell<InvariantChecker>,
     pub(super) calls: RefCell<Calls>,
 }
@@ -100,7 +100,7 @@ impl World {
     }
 
     pub(super) fn crash(&self, id: HostId) {
-        self.down.borrow_mut().insert(id);
+        self.powered_off.borrow_mut().insert(id);
         if self.stop(id) {
             self.disks.borrow_mut().entry(id).and_modify(|disk| *disk = disk.lose_power());
         }
@@ -140,14 +140,14 @@ impl World {
 
     /// Restores power and disk space on all hosts.
     pub(super) fn restore(&self) {
-        self.down.borrow_mut().clear();
+        self.powered_off.borrow_mut().clear();
         self.disks.borrow().values().for_each(|disk| disk.fill(false));
     }
 
     /// Starts or stops Raft as a real node does: it fetches a view from some manager, and deletes its
     /// log once it has left the Raft membership.
     pub(super) async fn reconcile_role(self: &Rc<Self>, id: HostId) {
-        if self.down.borrow().contains(&id) {
+        if self.powered_off.borrow().contains(&id) {
             return;
         }
         let view = self.view_for(id).await.unwrap_or_default();
@@ -208,15 +208,19 @@ impl World {
         Some(sorted(held))
     }
 
-    pub(super) fn cut(&self, cuts: impl IntoIterator<Item = (HostId, HostId)>) {
-        *self.cuts.borrow_mut() = cuts.into_iter().collect();
+    pub(super) fn cut(&self, blocked_paths: impl IntoIterator<Item = (HostId, HostId)>) {
+        *self.blocked_paths.borrow_mut() = blocked_paths.into_iter().collect();
     }
 
     /// Delivers a message after a random delay, or loses it.
     async fn deliver(&self, from: HostId, to: HostId) -> Result<(), MessageLost> {
         sleep(Duration::from_micros(Random.gen_range(100..20_000))).await;
-        let is_lost = Random.gen_range(0..1_000) < self.loss.get();
-        if is_lost || self.cuts.borrow().contains(&(from, to)) { Err(MessageLost) } else { Ok(()) }
+        let is_lost = Random.gen_range(0..1_000) < self.loss_per_mille.get();
+        if is_lost || self.blocked_paths.borrow().contains(&(from, to)) {
+            Err(MessageLost)
+        } else {
+            Ok(())
+        }
     }
 
     async fn call<T>(
@@ -235,7 +239,7 @@ impl World {
         link: (HostId, HostId),
         operation: RaftOperation,
     ) -> Result<SubmitResult, MessageLost> {
-        let start = self.clocks.borrow().get(&link.1).copied().unwrap_or_default();
+        let start = self.clock_offsets.borrow().get(&link.1).copied().unwrap_or_default();
         let command = Command { time: start + self.elapsed(), wish: operation };
         let call = self.call(link, async |manager| manager.raft.client_write(command).await);
         let result = call.await?.map(|response| (response.log_id.index, response.data));
@@ -257,7 +261,9 @@ impl RaftLink for SimulatedLink {
     ) -> Result<T, RpcError> {
         let (world, link, body) = (Rc::clone(&self.world), self.link, serde_json::to_vec(body)?);
         let handle = async move |manager: Manager| manager.handle_rpc(path, &body).await.unwrap();
-        if [APPEND, VOTE].contains(&path) && Random.gen_range(0..1_000) < world.duplicates.get() {
+        if [APPEND_PATH, VOTE_PATH].contains(&path)
+            && Random.gen_range(0..1_000) < world.duplicates_per_mille.get()
+        {
             let handle = handle.clone();
             spawn_local(async move {
                 sleep(Duration::from_millis(Random.gen_range(0..3_000))).await;

@@ -137,10 +137,10 @@ impl GossipCipher {
         let mut header =
             DatagramHeader { version: VERSION, key: self.primary.into(), nonce: [0; NONCE_LEN] };
         let mut datagram = [header.as_bytes(), message].concat();
-        let sealed = &mut datagram[size_of::<DatagramHeader>()..];
+        let ciphertext = &mut datagram[size_of::<DatagramHeader>()..];
         let key = self.keys.get(&self.primary)?;
         let result =
-            key.seal_in_place_separate_tag(Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
+            key.seal_in_place_separate_tag(Aad::from(&header.as_bytes()[..AAD_BYTES]), ciphertext);
         let (nonce, tag) = result.ok()?;
         header.nonce = *nonce.as_ref();
         datagram[..size_of::<DatagramHeader>()].copy_from_slice(header.as_bytes());
@@ -195,13 +195,13 @@ mod tests {
         assert!(history.iter().all(|(_, keyring)| keyring.keys.len() <= 2));
         for (number, (time, newer)) in history.iter().enumerate() {
             // A host whose view lags by the full propagation time.
-            let lagging =
+            let lagging_keyring =
                 history[..number].iter().rfind(|(since, _)| *since + PROPAGATION_TIME <= *time);
-            let Some((_, older)) = lagging else { continue };
+            let Some((_, older)) = lagging_keyring else { continue };
             let (newer, older) = (GossipCipher::new(newer), GossipCipher::new(older));
             for (from, to) in [(&newer, &older), (&older, &newer)] {
-                let mut sealed = from.seal(b"hello").unwrap();
-                assert_eq!(to.open(&mut sealed), Some(&b"hello"[..]), "{time:?}");
+                let mut ciphertext = from.seal(b"hello").unwrap();
+                assert_eq!(to.open(&mut ciphertext), Some(&b"hello"[..]), "{time:?}");
             }
         }
     }
@@ -210,11 +210,11 @@ mod tests {
     fn leaked_key_is_rejected_after_rotation_and_retention() {
         let mut keyring = GossipKeyring::default();
         keyring.rotate(SecretString::random::<32>(), MINUTE);
-        let leaked = GossipCipher::new(&keyring);
+        let leaked_cipher = GossipCipher::new(&keyring);
         keyring.request_rotation();
         rotate(&mut keyring, MINUTE, OLD_KEY_RETENTION + 2 * PROPAGATION_TIME);
-        let mut forged = leaked.seal(b"hello").unwrap();
-        assert_eq!(GossipCipher::new(&keyring).open(&mut forged), None);
+        let mut forged_datagram = leaked_cipher.seal(b"hello").unwrap();
+        assert_eq!(GossipCipher::new(&keyring).open(&mut forged_datagram), None);
         assert!(!format!("{keyring:?}").contains(&keyring.keys[0].secret.0));
     }
 
@@ -224,14 +224,14 @@ mod tests {
         assert_eq!(GossipCipher::new(&keyring).seal(b"hello"), None);
         keyring.rotate(SecretString::random::<32>(), MINUTE);
         let cipher = GossipCipher::new(&keyring);
-        let sealed = cipher.seal(b"hello").unwrap();
-        assert_ne!(cipher.seal(b"hello").unwrap(), sealed);
-        for offset in 0..sealed.len() {
-            let mut corrupted = sealed.clone();
+        let ciphertext = cipher.seal(b"hello").unwrap();
+        assert_ne!(cipher.seal(b"hello").unwrap(), ciphertext);
+        for offset in 0..ciphertext.len() {
+            let mut corrupted = ciphertext.clone();
             corrupted[offset] ^= 1;
             assert_eq!(cipher.open(&mut corrupted), None, "{offset}");
-            assert_eq!(cipher.open(&mut sealed.clone()[..offset]), None, "{offset}");
+            assert_eq!(cipher.open(&mut ciphertext.clone()[..offset]), None, "{offset}");
         }
-        assert_eq!(cipher.open(&mut sealed.clone()), Some(&b"hello"[..]));
+        assert_eq!(cipher.open(&mut ciphertext.clone()), Some(&b"hello"[..]));
     }
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use super::version::CA_ROTATION;
+use super::version::CA_ROTATION_VERSION;
 use crate::epoch::Epoch;
 use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
@@ -118,49 +118,28 @@ pub enum Change {
 
 /// Why a change of membership or settings is refused.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum MembershipError {
-    /// The cluster already has a CA.
     #[error("the cluster is already initialized")]
     Founded,
-    /// Another member has the name.
     #[error(
         "host {host} of the cluster is already named `{name}`: rename this host, or remove that one"
     )]
-    NameTaken {
-        /// The name.
-        name: String,
-        /// The other host.
-        host: HostId,
-    },
-    /// Another member has the underlay address.
+    NameTaken { name: String, host: HostId },
     #[error(
         "host {host} of the cluster already has the address {address}: remove that host if it is \
          permanently gone"
     )]
-    AddressTaken {
-        /// The address.
-        address: IpAddr,
-        /// The other host.
-        host: HostId,
-    },
-    /// The host's protocol version is incompatible with the cluster's.
+    AddressTaken { address: IpAddr, host: HostId },
     #[error(
         "the cluster uses protocol version {cluster} and this host version {host}: a host must use \
          the cluster's version or the next one"
     )]
-    Version {
-        /// The cluster's protocol version.
-        cluster: u32,
-        /// The host's protocol version.
-        host: u32,
-    },
-    /// No member has this ID.
+    Version { cluster: u32, host: u32 },
     #[error("the cluster has no host {0}")]
     NoHost(HostId),
-    /// The pool contains no subnet of its prefix length.
     #[error("invalid pool: there are no subnets /{} in {}", .0.length, .0.base)]
     NoPool(Pool),
-    /// The change would leave the cluster without a manager.
     #[error("host {0} is the only manager: promote another host first")]
     LastManager(HostId),
 }
@@ -266,7 +245,7 @@ impl MemberTable {
     }
 
     fn may_rotate_to(&self, new: &Authority) -> bool {
-        self.version >= CA_ROTATION && self.authority.as_ref().is_some_and(|old| old != new)
+        self.version >= CA_ROTATION_VERSION && self.authority.as_ref().is_some_and(|old| old != new)
     }
 
     pub(super) fn restore(&mut self, members: BTreeMap<HostId, Member>) {
@@ -339,7 +318,7 @@ mod tests {
         let rotation =
             Change::Found { authority: authority.clone(), member: manager.clone(), secrets };
         assert_eq!(table.apply(rotation.clone()), Err(MembershipError::Founded));
-        let upgraded = Member { version: CA_ROTATION, ..manager };
+        let upgraded = Member { version: CA_ROTATION_VERSION, ..manager };
         table.apply(Change::Update { host: HostId(1), member: upgraded }).unwrap();
         table.apply(rotation).unwrap();
         assert_eq!((table.authority(), table.members().len()), (Some(&authority), 1));
@@ -424,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_admits_older_workers_until_it_uses_its_version() {
+    fn a_new_cluster_admits_older_workers_until_a_command_needs_the_newer_protocol() {
         let with_version = |number, role, version| Member { version, ..member(number, role) };
         let (authority, secrets) = (Authority::new().unwrap(), BTreeMap::new());
         let mut table = MemberTable::default();

@@ -17,7 +17,7 @@ use crate::state::view::View;
 use crate::{HostId, Role};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Holdings {
+pub(crate) struct MemberAllocations {
     pub(crate) networks: BTreeSet<u32>,
     pub(crate) grants: HeldGrants,
 }
@@ -31,13 +31,13 @@ impl State {
         (self.keyring, self.view_revision) = (view.ring.clone(), view.revision);
         let hosts = self.roster.members().keys().copied();
         for host in hosts.filter(|host| !view.members.contains_key(host)).collect::<Vec<_>>() {
-            self.release(host, self.clock.now);
+            self.release_host(host, self.clock.now);
         }
         self.roster.restore(view.members.clone());
-        let (envelopes, networks): (Vec<_>, Vec<_>) =
+        let (pseudo_networks, networks): (Vec<_>, Vec<_>) =
             view.networks.iter().cloned().partition(CatalogEntry::is_in);
         self.allocations.restore_networks(&networks, self.clock.now);
-        let entries = envelopes.iter().filter_map(CatalogEntry::of);
+        let entries = pseudo_networks.iter().filter_map(CatalogEntry::of);
         let catalog_revision = self.catalog.restore(entries, &mut self.allocations, self.clock.now);
         self.revision = self.revision.max(catalog_revision);
         // The join secrets are replaced, because those in the old state may have been revoked since.
@@ -48,29 +48,29 @@ impl State {
     }
 
     /// Starts a new recovery epoch with `manager` as the only manager, and returns its host ID. Members with the same name
-    /// or address are removed, unless they have reported their allocations in `holdings`.
+    /// or address are removed, unless they have reported their allocations in `reported`.
     pub(crate) fn begin_epoch(
         &mut self,
         epoch: Epoch,
         manager: Member,
-        holdings: &BTreeMap<HostId, Holdings>,
+        reported: &BTreeMap<HostId, MemberAllocations>,
     ) -> Result<HostId, MembershipError> {
         let is_replaced = |host: &HostId, other: &Member| {
             let shares_address =
                 other.underlay.iter().any(|address| manager.underlay.contains(address));
             (other.name == manager.name || shares_address)
                 && other.fingerprint != manager.fingerprint
-                && !holdings.contains_key(host)
+                && !reported.contains_key(host)
         };
         let mut members = self.roster.members().clone();
         for (host, _) in members.extract_if(.., |host, other| is_replaced(host, other)) {
-            self.release(host, self.clock.now);
+            self.release_host(host, self.clock.now);
         }
         members.values_mut().for_each(|member| member.role = Role::Worker);
         self.roster.restore(members);
         let host = self.roster.apply(Change::Admit(manager))?;
         self.roster.epoch = epoch;
-        for (&host, Holdings { networks, grants }) in holdings {
+        for (&host, MemberAllocations { networks, grants }) in reported {
             if self.roster.members().contains_key(&host) {
                 self.allocations.restore_grants(host, grants, self.clock.now);
                 self.presence.attend(host, networks.clone());
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_keeps_grants_made_after_the_backup() {
+    fn restoring_a_backup_keeps_address_blocks_leased_after_it() {
         let mut state = State::default();
         for number in 1..=3 {
             state.roster.apply(Change::Admit(member(number, Role::Manager))).unwrap();
@@ -122,12 +122,12 @@ mod tests {
 
         let mut recovered = backup.state().unwrap();
         recovered.catch_up_with(&view);
-        let holdings = [(HostId(2), Holdings { networks: [4097].into(), grants })].into();
+        let reported = [(HostId(2), MemberAllocations { networks: [4097].into(), grants })].into();
         let same_name = Member { name: "host-2".to_owned(), ..member(4, Role::Manager) };
-        assert!(recovered.clone().begin_epoch(Epoch(7), same_name, &holdings).is_err());
+        assert!(recovered.clone().begin_epoch(Epoch(7), same_name, &reported).is_err());
         let successor =
             Member { fingerprint: config::Fingerprint([4; 32]), ..member(1, Role::Manager) };
-        assert_eq!(recovered.begin_epoch(Epoch(7), successor, &holdings), Ok(HostId(4)));
+        assert_eq!(recovered.begin_epoch(Epoch(7), successor, &reported), Ok(HostId(4)));
 
         let roles = recovered.roster.members().iter().map(|(host, member)| (host.0, member.role));
         assert!(roles.eq([(2, Role::Worker), (3, Role::Worker), (4, Role::Manager)]));

@@ -22,7 +22,7 @@ use crate::ipam::allocator::AllocRequest;
 pub const VERSION: u32 = if cfg!(feature = "next") { 3 } else { 2 };
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
-pub(crate) const CA_ROTATION: u32 = 2;
+pub(crate) const CA_ROTATION_VERSION: u32 = 2;
 
 /// The protocol version that introduced a command. A new command gets a higher one than all before.
 pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
@@ -40,7 +40,7 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
 /// Exhaustive, like [`change_version`], so that a new command does not compile without a version.
 fn operation_version(op: &AllocRequest) -> u32 {
     match op {
-        _ if CatalogChange::of(op).is_some() => CATALOG_VERSION,
+        _ if CatalogChange::from_request(op).is_some() => CATALOG_VERSION,
         AllocRequest::Review
         | AllocRequest::Attend { .. }
         | AllocRequest::CreateNetwork { .. }
@@ -56,7 +56,7 @@ fn operation_version(op: &AllocRequest) -> u32 {
 fn change_version(change: &Change) -> u32 {
     match change {
         // A new cluster has no older members, so this version requirement only delays a CA rotation.
-        Change::Found { .. } => CA_ROTATION,
+        Change::Found { .. } => CA_ROTATION_VERSION,
         Change::Admit(_)
         | Change::Update { .. }
         | Change::Rotate { .. }

@@ -4,7 +4,7 @@ use std::slice;
 
 use super::key::{Key, Table};
 use super::report::{Kind, MAX_PROBLEMS, Problem};
-use super::values::Mismatch;
+use super::values::ValueError;
 use super::{Entry, Node, Path, Value};
 use crate::schema::Schema;
 
@@ -95,7 +95,9 @@ impl<'a> Fields<'a> {
         let Some(node) = self.look_up(&key) else { return Vec::new() };
         let path = self.path(key.spec.name);
         let Value::Table(entries) = &node.value else {
-            self.report(Mismatch::wrong_type(format!("a table such as {example}")).at(path, node));
+            self.report(
+                ValueError::wrong_type(format!("a table such as {example}")).at(path, node),
+            );
             return Vec::new();
         };
         let mut values = Vec::new();
@@ -123,7 +125,7 @@ impl<'a> Fields<'a> {
     pub(crate) fn tables<T>(
         &mut self,
         key: Key<Table>,
-        expand: fn(&Node) -> Result<Option<Node>, Mismatch>,
+        expand: fn(&Node) -> Result<Option<Node>, ValueError>,
         read: fn(&mut Fields<'_>) -> Option<T>,
     ) -> Vec<T> {
         let Some((node, schema)) = self.look_up(&key).zip(key.spec.shape.table()) else {
@@ -132,7 +134,7 @@ impl<'a> Fields<'a> {
         let path = self.path(key.spec.name);
         let Value::List(items) = &node.value else {
             let expected = format!("a list of tables with the keys of {}", schema.title);
-            self.report(Mismatch::wrong_type(expected).at(path, node));
+            self.report(ValueError::wrong_type(expected).at(path, node));
             return Vec::new();
         };
         let mut tables = Vec::new();
@@ -242,7 +244,8 @@ impl<'a> Fields<'a> {
 
     fn parse<T>(&mut self, key: &Key<T>) -> Option<T> {
         let node = self.look_up(key)?;
-        let report = |mismatch: Mismatch| self.report(mismatch.at(self.path(key.spec.name), node));
+        let report =
+            |mismatch: ValueError| self.report(mismatch.at(self.path(key.spec.name), node));
         (key.parse)(node).map_err(report).ok()
     }
 }

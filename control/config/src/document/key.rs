@@ -1,7 +1,7 @@
 //! The declaration of configuration keys: the [`keys!`] macro and the types that it builds on.
 
 use super::Node;
-use super::values::Mismatch;
+use super::values::ValueError;
 use crate::schema::shape::Shape;
 use crate::schema::{KeySpec, Schema};
 
@@ -153,7 +153,7 @@ macro_rules! serialize_with {
 
 pub(crate) use {choice, integer, keys, keywords, serialize_with};
 
-type Parser<T> = fn(&Node) -> Result<T, Mismatch>;
+type Parser<T> = fn(&Node) -> Result<T, ValueError>;
 
 /// A declared key whose value, or each element of whose list, is a `T`.
 pub(crate) struct Key<T> {

@@ -29,7 +29,7 @@ pub(crate) const SOCKET_ADDRESS: Shape = Shape::text(
 
 pub(crate) const BOOLEAN: Format<bool> = Format::new(Shape::Boolean, |node| match node.value {
     Value::Boolean(value) => Ok(value),
-    _ => Err(Mismatch::wrong_type("true or false, without quotes")),
+    _ => Err(ValueError::wrong_type("true or false, without quotes")),
 });
 
 pub(crate) const PORT_NUMBER: Format<u16> = integer!(1, 65_535);
@@ -64,7 +64,7 @@ pub(crate) const PREFIX: Format<IpNet> =
         let prefix: IpNet = parse(node, "a prefix such as \"10.0.9.0/24\" or \"fd00:9::/64\"")?;
         if prefix != prefix.trunc() {
             let advice = format!("write \"{}\"", prefix.trunc());
-            return Err(Mismatch::bad_value("a prefix without host bits", advice));
+            return Err(ValueError::bad_value("a prefix without host bits", advice));
         }
         Ok(prefix)
     });
@@ -83,7 +83,7 @@ pub(crate) const UNICAST_MAC: Format<MacAddr> = Format::new(
         let mac: MacAddr = parse(node, "a MAC address such as \"02:42:0a:00:09:41\"")?;
         if mac.is_group() || mac.is_zero() {
             let advice = "multicast (odd first octet) and all-zero MAC addresses are not allowed";
-            return Err(Mismatch::bad_value("a unicast MAC address", advice));
+            return Err(ValueError::bad_value("a unicast MAC address", advice));
         }
         Ok(mac)
     },
@@ -96,13 +96,13 @@ pub(crate) const CIPHER: Format<Cipher> =
 
 /// A parser's error: a [`Problem`] that has no location yet.
 #[derive(Debug)]
-pub(crate) struct Mismatch {
+pub(crate) struct ValueError {
     kind: Kind,
     expected: String,
     advice: String,
 }
 
-impl Mismatch {
+impl ValueError {
     pub(crate) fn wrong_type(expected: impl Into<String>) -> Self {
         Self { kind: Kind::WrongType, expected: expected.into(), advice: String::new() }
     }
@@ -140,7 +140,7 @@ pub fn is_device(text: &str) -> bool {
     matches!(text.len(), 1..=15) && text != "." && text != ".." && !text.contains(is_forbidden)
 }
 
-pub(crate) fn check_underlay_address(address: IpAddr) -> Result<IpAddr, Mismatch> {
+pub(crate) fn check_underlay_address(address: IpAddr) -> Result<IpAddr, ValueError> {
     let class = match address {
         IpAddr::V4(v4) if v4.is_broadcast() => "the broadcast address",
         IpAddr::V6(v6) if v6.is_unicast_link_local() => "a link-local address",
@@ -149,13 +149,16 @@ pub(crate) fn check_underlay_address(address: IpAddr) -> Result<IpAddr, Mismatch
         _ if address.is_unspecified() => "the unspecified address",
         _ => return Ok(address),
     };
-    Err(Mismatch::bad_value("the address of a host", format!("{address} is {class}")))
+    Err(ValueError::bad_value("the address of a host", format!("{address} is {class}")))
 }
 
 /// Parses a string with `FromStr`, whose error becomes the advice.
-pub(crate) fn parse<T: FromStr<Err: Display>>(node: &Node, expected: &str) -> Result<T, Mismatch> {
-    let text = node.as_str().ok_or_else(|| Mismatch::wrong_type(expected))?;
-    text.parse().map_err(|error: T::Err| Mismatch::bad_value(expected, error.to_string()))
+pub(crate) fn parse<T: FromStr<Err: Display>>(
+    node: &Node,
+    expected: &str,
+) -> Result<T, ValueError> {
+    let text = node.as_str().ok_or_else(|| ValueError::wrong_type(expected))?;
+    text.parse().map_err(|error: T::Err| ValueError::bad_value(expected, error.to_string()))
 }
 
 /// Parses a string with `FromStr`, and checks that the value is in the range described by `limits`.
@@ -164,16 +167,16 @@ pub(crate) fn parse_in_range<T: FromStr<Err: Display> + PartialOrd>(
     expected: &str,
     range: RangeInclusive<T>,
     limits: &str,
-) -> Result<T, Mismatch> {
+) -> Result<T, ValueError> {
     let value = parse(node, expected)?;
-    range.contains(&value).then_some(value).ok_or_else(|| Mismatch::bad_value(limits, ""))
+    range.contains(&value).then_some(value).ok_or_else(|| ValueError::bad_value(limits, ""))
 }
 
 pub(crate) fn parse_duration(
     node: &Node,
     expected: &str,
     range: RangeInclusive<Interval>,
-) -> Result<Interval, Mismatch> {
+) -> Result<Interval, ValueError> {
     let limits = format!("a duration from {} to {}", range.start(), range.end());
     parse_in_range(node, expected, range, &limits)
 }
@@ -183,48 +186,50 @@ pub(crate) fn parse_string(
     expected: &str,
     advice: &str,
     is_valid: fn(&str) -> bool,
-) -> Result<String, Mismatch> {
+) -> Result<String, ValueError> {
     let text: String = parse(node, expected)?;
-    is_valid(&text).then_some(text).ok_or_else(|| Mismatch::bad_value(expected, advice))
+    is_valid(&text).then_some(text).ok_or_else(|| ValueError::bad_value(expected, advice))
 }
 
 pub(crate) fn parse_integer<I: TryFrom<u64>, T>(
     node: &Node,
     range: RangeInclusive<u64>,
     convert: fn(I) -> Option<T>,
-) -> Result<T, Mismatch> {
+) -> Result<T, ValueError> {
     let expected = || format!("an integer from {} to {}", range.start(), range.end());
-    let Value::Integer(value, _) = node.value else { return Err(Mismatch::wrong_type(expected())) };
+    let Value::Integer(value, _) = node.value else {
+        return Err(ValueError::wrong_type(expected()));
+    };
     value
         .and_then(|value| u64::try_from(value).ok())
         .filter(|value| range.contains(value))
         .and_then(|value| convert(I::try_from(value).ok()?))
-        .ok_or_else(|| Mismatch::bad_value(expected(), ""))
+        .ok_or_else(|| ValueError::bad_value(expected(), ""))
 }
 
 /// Returns `None` for `"auto"`, and parses any other value with `parse`.
 pub(crate) fn parse_or_auto<T>(
     node: &Node,
-    parse: fn(&Node) -> Result<T, Mismatch>,
-) -> Result<Option<T>, Mismatch> {
+    parse: fn(&Node) -> Result<T, ValueError>,
+) -> Result<Option<T>, ValueError> {
     if node.as_str() == Some("auto") {
         return Ok(None);
     }
-    parse(node).map(Some).map_err(|mismatch| Mismatch {
+    parse(node).map(Some).map_err(|mismatch| ValueError {
         expected: format!("\"auto\" or {}", mismatch.expected),
         ..mismatch
     })
 }
 
-pub(crate) fn parse_keyword<T: Copy>(node: &Node, choices: &[(&str, T)]) -> Result<T, Mismatch> {
+pub(crate) fn parse_keyword<T: Copy>(node: &Node, choices: &[(&str, T)]) -> Result<T, ValueError> {
     let text = node.as_str();
     if let Some((_, value)) = choices.iter().find(|(keyword, _)| Some(*keyword) == text) {
         return Ok(*value);
     }
     let keywords: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
     let expected = format!("one of {}", keywords.join(", "));
-    let Some(text) = text else { return Err(Mismatch::wrong_type(expected)) };
+    let Some(text) = text else { return Err(ValueError::wrong_type(expected)) };
     let nearest = schema::nearest(text, keywords.into_iter());
     let advice = nearest.map_or(String::new(), |keyword| format!("did you mean \"{keyword}\"?"));
-    Err(Mismatch::bad_value(expected, advice))
+    Err(ValueError::bad_value(expected, advice))
 }

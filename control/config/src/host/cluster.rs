@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::seed::{CLUSTER_PORT, Seed};
 use crate::document::fields::Fields;
 use crate::document::key::{Format, keys, list};
-use crate::document::values::{self, Mismatch, PORT_NUMBER, SOCKET_ADDRESS};
+use crate::document::values::{self, PORT_NUMBER, SOCKET_ADDRESS, ValueError};
 use crate::schema::shape::Shape;
 
 /// The addresses for cluster traffic. Membership itself is stored state, not configuration.
@@ -36,7 +36,7 @@ const LISTEN_ADDRESS: Format<SocketAddr> = Format::new(SOCKET_ADDRESS, |node| {
     let expected = "an address of this host such as \"192.0.2.11\" or \"192.0.2.11:7946\"";
     let Seed::Address(address) = values::parse(node, expected)? else {
         let advice = "use an IP address, not a name: it is advertised to other hosts";
-        return Err(Mismatch::bad_value(expected, advice));
+        return Err(ValueError::bad_value(expected, advice));
     };
     values::check_underlay_address(address.ip()).map(|_| address)
 });

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use crate::document::fields::Fields;
 use crate::document::key::{Format, choice, keys, list};
-use crate::document::values::{self, AUTO, BOOLEAN, Mismatch, NAME, PATH, SIZE, SOCKET_ADDRESS};
+use crate::document::values::{self, AUTO, BOOLEAN, NAME, PATH, SIZE, SOCKET_ADDRESS, ValueError};
 use crate::document::{Node, Value};
 use crate::schema::shape::Shape;
 use crate::units::Size;
@@ -128,7 +128,7 @@ const METRICS_ADDRESS: Format<Option<SocketAddr>> =
         let expected = "an address with a port such as \"127.0.0.1:9477\", or \"off\"";
         let address: SocketAddr = values::parse(node, expected)?;
         if address.port() == 0 {
-            return Err(Mismatch::bad_value(expected, "specify a non-zero port"));
+            return Err(ValueError::bad_value(expected, "specify a non-zero port"));
         }
         Ok(Some(address))
     });
@@ -137,7 +137,7 @@ const MEMORY: Format<Size> = Format::new(SIZE, |node| {
     let size: Size = values::parse(node, "a size such as \"512MiB\"")?;
     if size < MEMORY_FLOOR {
         let expected = format!("at least {MEMORY_FLOOR}");
-        return Err(Mismatch::bad_value(expected, "give heddle more memory"));
+        return Err(ValueError::bad_value(expected, "give heddle more memory"));
     }
     Ok(size)
 });
@@ -178,9 +178,9 @@ impl Host {
     }
 }
 
-fn parse_workers(node: &Node) -> Result<Workers, Mismatch> {
+fn parse_workers(node: &Node) -> Result<Workers, ValueError> {
     let expected = "\"auto\" or a list of different cores such as [2, 3]";
-    let bad_value = |advice: &str| Mismatch::bad_value(expected, advice);
+    let bad_value = |advice: &str| ValueError::bad_value(expected, advice);
     match &node.value {
         Value::Text(text) if text == "auto" => Ok(Workers::Auto),
         Value::Text(_) => Err(bad_value("")),
@@ -200,6 +200,6 @@ fn parse_workers(node: &Node) -> Result<Workers, Mismatch> {
             }
             Ok(Workers::Cores(cores))
         }
-        _ => Err(Mismatch::wrong_type(expected)),
+        _ => Err(ValueError::wrong_type(expected)),
     }
 }

@@ -103,7 +103,7 @@ impl Outside {
         has_gateway && !network.is_on_lan() && network.name != OUTSIDE
     }
 
-    /// The egress device's name, without the characters that nft cannot quote, such as `"`.
+    /// The egress device's actual name, with each `"` replaced by `_`, because nft cannot quote that character.
     pub fn device_name(&self) -> String {
         self.device.replace('"', "_")
     }

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_parse_names_and_addresses_with_optional_ports() {
+    fn manager_addresses_parse_as_names_or_ips_with_optional_ports() {
         for (text, canonical) in [
             ("192.0.2.11", "192.0.2.11:7946"),
             ("192.0.2.11:67", "192.0.2.11:67"),

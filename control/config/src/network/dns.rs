@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::document::Node;
 use crate::document::fields::Fields;
 use crate::document::key::{Format, keys};
-use crate::document::values::{BOOLEAN, Mismatch, SOCKET_ADDRESS};
+use crate::document::values::{BOOLEAN, SOCKET_ADDRESS, ValueError};
 use crate::schema::shape::Shape;
 
 const MAX_UPSTREAMS: usize = 8;
@@ -64,13 +64,13 @@ impl Dns {
 }
 
 /// Parses an address whose port defaults to 53.
-fn parse_upstream(node: &Node) -> Result<SocketAddr, Mismatch> {
+fn parse_upstream(node: &Node) -> Result<SocketAddr, ValueError> {
     let expected = "\"system\", or addresses such as \"192.0.2.53\" and \"[2001:db8::53]:5353\"";
-    let text = node.as_str().ok_or_else(|| Mismatch::wrong_type(expected))?;
+    let text = node.as_str().ok_or_else(|| ValueError::wrong_type(expected))?;
     let address = text.parse().ok().map(|address: IpAddr| SocketAddr::new(address, 53));
     let is_unicast = |ip: IpAddr| !ip.is_unspecified() && !ip.is_multicast();
     address
         .or_else(|| text.parse().ok())
         .filter(|upstream| upstream.port() > 0 && is_unicast(upstream.ip()))
-        .ok_or_else(|| Mismatch::bad_value(expected, ""))
+        .ok_or_else(|| ValueError::bad_value(expected, ""))
 }

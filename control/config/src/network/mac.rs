@@ -21,7 +21,7 @@ pub fn derive_mac(
     });
     match v4 {
         Some([a, b, c, d]) if attempt == 0 => MacAddr([0x02, 0x42, a, b, c, d]),
-        _ => from_seed(seed, attempt),
+        _ => hashed_mac(seed, attempt),
     }
 }
 
@@ -54,7 +54,7 @@ pub fn gateway_mac(network: &Network) -> MacAddr {
 }
 
 /// Builds a MAC address from 40 bits of a hash that must never change: containers keep their MACs.
-fn from_seed(seed: &str, attempt: u32) -> MacAddr {
+fn hashed_mac(seed: &str, attempt: u32) -> MacAddr {
     let hash = fnv1a(seed.bytes().chain(attempt.to_be_bytes()));
     let [_, _, _, a, b, c, d, e] = (hash ^ (hash >> 40)).to_be_bytes();
     MacAddr([0x06, a, b, c, d, e])
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn seed_is_the_ipv6_address_only_on_networks_that_span_hosts() {
+    fn mac_is_hashed_from_the_ipv6_address_only_on_networks_that_span_hosts() {
         let [local, on_lan] = [json!({}), json!({ "parent": "eth1" })]
             .map(|keys| Network::from_json(network_body(keys)).unwrap());
         let addresses = ["10.0.9.2".parse().unwrap(), "fd00::2".parse().unwrap()];

@@ -140,7 +140,7 @@ mod tests {
     use crate::tests::network_body as body;
 
     #[test]
-    fn routing_keys_round_trip_through_json() {
+    fn nat_and_gateway_mode_settings_round_trip_through_json() {
         let keys = json!({ "gateway_mode6": "routed", "masquerade": false, "snat": ["192.0.2.7"] });
         let mut json = Network::from_json(body(keys.clone())).unwrap().to_json();
         assert_eq!(Routing::from_json(json.clone()), Routing::DEFAULT);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn routing_keys_that_conflict_with_the_network_are_rejected() {
+    fn nat_and_gateway_mode_settings_that_conflict_with_the_network_are_rejected() {
         for (keys, expected) in [
             (json!({ "gateway_mode": "isolated" }), "internal = true"),
             (json!({ "gateway_mode": "routed", "internal": true }), "\"nat\" or"),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::document::key::Format;
-use crate::document::values::{Mismatch, PREFIX};
+use crate::document::values::{PREFIX, ValueError};
 
 /// One subnet of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(crate) const SUBNET: Format<IpNet> = Format::new(PREFIX.shape, |node| {
     let prefix = (PREFIX.parse)(node)?;
     match special_purpose_block(&prefix) {
         None => Ok(prefix),
-        Some(block) => Err(Mismatch::bad_value(format!("a unicast subnet outside {block}"), "")),
+        Some(block) => Err(ValueError::bad_value(format!("a unicast subnet outside {block}"), "")),
     }
 });
 

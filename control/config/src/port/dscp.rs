@@ -5,7 +5,7 @@ use std::fmt;
 use pipelines::packet::class::Codepoint;
 
 use crate::document::key::Format;
-use crate::document::values::Mismatch;
+use crate::document::values::ValueError;
 use crate::document::{Node, Value};
 use crate::schema::shape::Shape;
 
@@ -26,17 +26,17 @@ pub(super) const DSCP: Format<Option<Dscp>> = Format::new(
 );
 
 /// Parses a codepoint's name or number. `"trust"` gives `None`.
-fn parse(node: &Node) -> Result<Option<Dscp>, Mismatch> {
+fn parse(node: &Node) -> Result<Option<Dscp>, ValueError> {
     let expected =
         "\"trust\", a number from 0 to 63, or a name such as \"ef\", \"af41\" or \"cs1\"";
     let number = match &node.value {
         Value::Text(text) if text == "trust" => return Ok(None),
         Value::Text(text) => codepoint_by_name(text),
         Value::Integer(number, _) => number.and_then(|number| u8::try_from(number).ok()),
-        _ => return Err(Mismatch::wrong_type(expected)),
+        _ => return Err(ValueError::wrong_type(expected)),
     };
     let dscp = number.and_then(Codepoint::new).map(Dscp);
-    dscp.map(Some).ok_or_else(|| Mismatch::bad_value(expected, ""))
+    dscp.map(Some).ok_or_else(|| ValueError::bad_value(expected, ""))
 }
 
 /// Looks up a DSCP name. Assured forwarding is `af`, a class from 1 to 4 and a drop precedence from

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::document::Node;
 use crate::document::fields::Fields;
 use crate::document::key::{Format, Key, Table, keys, list, table};
-use crate::document::values::{self, Mismatch, SIZE};
+use crate::document::values::{self, SIZE, ValueError};
 use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::{BitRate, PacketRate, Size};
@@ -201,13 +201,13 @@ impl fmt::Display for Limits {
     }
 }
 
-fn parse_rate(node: &Node) -> Result<Rate, Mismatch> {
+fn parse_rate(node: &Node) -> Result<Rate, ValueError> {
     let expected = "a rate such as \"1Gbps\" or \"100kpps\"";
     let rate = values::parse(node, expected).map(Rate::Bits).or_else(|mismatch| {
         values::parse(node, expected).map(Rate::Packets).map_err(|_| mismatch)
     })?;
     match rate {
         Rate::Bits(BitRate(MIN_BIT_RATE..)) | Rate::Packets(PacketRate(1..)) => Ok(rate),
-        _ => Err(Mismatch::bad_value("a rate of at least 8kbps or 1pps", "")),
+        _ => Err(ValueError::bad_value("a rate of at least 8kbps or 1pps", "")),
     }
 }

@@ -7,7 +7,7 @@ use super::keys::PortKeys;
 use crate::document;
 use crate::document::fields::Fields;
 use crate::document::key::{Format, keys};
-use crate::document::values::{self, Mismatch, NAME, SIZE};
+use crate::document::values::{self, NAME, SIZE, ValueError};
 use crate::filter::parse_filter;
 use crate::schema::shape::Shape;
 use crate::text;
@@ -50,7 +50,7 @@ const FILTER: Format<(Filter, String)> =
         let text: String = values::parse(node, expected)?;
         // A mirror has one source port, so the filter can't select a port.
         let filter = parse_filter(&[&text], &|_| None);
-        Ok((filter.map_err(|error| Mismatch::bad_value(expected, error.to_string()))?, text))
+        Ok((filter.map_err(|error| ValueError::bad_value(expected, error.to_string()))?, text))
     });
 
 /// A snap length. A mirrored packet includes at least its Ethernet header.

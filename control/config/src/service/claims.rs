@@ -9,16 +9,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::listener::Listener;
 
 /// The host address on which a port is published; `None` reserves the port on all addresses.
-type Scope = Option<IpAddr>;
+type BindAddress = Option<IpAddr>;
 
 /// Disjoint port ranges, keyed by their first port, each with its last port and the name of the service that owns it.
-type Ranges = BTreeMap<u16, (u16, String)>;
+type OwnedPortRanges = BTreeMap<u16, (u16, String)>;
 
 /// The published ports of listeners, with the names of their owners. Listeners without a fixed
 /// published port are ignored.
 #[derive(Debug, Clone, Default)]
 pub struct PortClaims {
-    scopes: BTreeMap<(u8, Scope), Ranges>,
+    scopes: BTreeMap<(u8, BindAddress), OwnedPortRanges>,
 }
 
 impl PortClaims {
@@ -68,13 +68,13 @@ pub fn unspecified(is_ipv4: bool) -> IpAddr {
 }
 
 /// A listener's protocol and scope, and its first and last published port.
-fn claimed_range(listener: Listener) -> Option<((u8, Scope), u16, u16)> {
+fn claimed_range(listener: Listener) -> Option<((u8, BindAddress), u16, u16)> {
     let (published, ports) = (listener.published?, listener.published_ports()?);
     let scope = published.address.filter(|_| published.is_local);
     Some(((listener.protocol, scope), *ports.start(), *ports.end()))
 }
 
-fn find_overlap(ranges: &Ranges, first: u16, last: u16) -> Option<(u16, &str)> {
+fn find_overlap(ranges: &OwnedPortRanges, first: u16, last: u16) -> Option<(u16, &str)> {
     let (start, (end, owner)) = ranges.range(..=last).next_back()?;
     (*end >= first).then_some((first.max(*start), owner))
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::syntax::{HostPorts, PortRange, short_port};
 use crate::document::fields::Fields;
 use crate::document::key::{Format, keys, keywords};
-use crate::document::values::{self, AUTO, Mismatch, PORT_NUMBER};
+use crate::document::values::{self, AUTO, PORT_NUMBER, ValueError};
 use crate::document::{self, Node};
 use crate::network::acl;
 use crate::schema::shape::Shape;
@@ -163,13 +163,13 @@ impl Published {
 
 impl Listener {
     /// Converts `80` or `"8080:80/tcp"` to the equivalent table.
-    pub(super) fn expand_short_form(node: &Node) -> Result<Option<Node>, Mismatch> {
+    pub(super) fn expand_short_form(node: &Node) -> Result<Option<Node>, ValueError> {
         let (document::Value::Text(text) | document::Value::Integer(_, text)) = &node.value else {
             return Ok(None);
         };
         let expected = "a port such as 80, \"53/udp\" or \"127.0.0.1:8080:80\", or a table";
         let table =
-            short_port(text).map_err(|error| Mismatch::bad_value(expected, error.to_string()))?;
+            short_port(text).map_err(|error| ValueError::bad_value(expected, error.to_string()))?;
         Ok(Some(Node::from_json(table)))
     }
 

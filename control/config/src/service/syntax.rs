@@ -157,9 +157,10 @@ pub fn short_port(text: &str) -> Result<Value, PortSyntaxError> {
     let mut listener = json!({ "target": target.parse::<PortRange>()?, "protocol": protocol });
     if let Some(text) = published {
         // An address without a port, as in Docker's `127.0.0.1::80`, means `auto`.
-        let as_auto = || format!("{}:auto", text.strip_suffix(':').unwrap_or(text)).parse().ok();
+        let with_auto_port =
+            || format!("{}:auto", text.strip_suffix(':').unwrap_or(text)).parse().ok();
         listener["published"] =
-            json!(text.parse::<HostPorts>().or_else(|error| as_auto().ok_or(error))?);
+            json!(text.parse::<HostPorts>().or_else(|error| with_auto_port().ok_or(error))?);
     }
     if let Some(mode) = mode {
         listener["mode"] = mode.into();
@@ -170,14 +171,14 @@ pub fn short_port(text: &str) -> Result<Value, PortSyntaxError> {
 /// Parses an address, without brackets, on which a port can be published. An IPv4-mapped address
 /// is returned as IPv4.
 pub fn host_address(text: &str) -> Result<IpAddr, PortSyntaxError> {
-    let zoned_error = || PortSyntaxError::Zoned(text.to_owned());
+    let zone_id_error = || PortSyntaxError::Zoned(text.to_owned());
     match text.parse().map(|address: IpAddr| address.to_canonical()) {
-        Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Err(zoned_error()),
+        Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Err(zone_id_error()),
         Ok(address) if address.is_multicast() || address == Ipv4Addr::BROADCAST => {
             Err(PortSyntaxError::NotUnicast(address))
         }
         Ok(address) => Ok(address),
-        Err(_) if text.contains('%') => Err(zoned_error()),
+        Err(_) if text.contains('%') => Err(zone_id_error()),
         Err(_) => Err(PortSyntaxError::Address(text.to_owned())),
     }
 }

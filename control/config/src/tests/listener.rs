@@ -67,7 +67,7 @@ fn invalid_published_ports_get_specific_errors() {
 }
 
 #[test]
-fn ranges_of_one_service_are_disjoint_and_fit_the_backends() {
+fn port_ranges_of_a_service_must_not_overlap_or_overflow_at_a_backend() {
     let assert_error = |keys: &str, expected: &str| {
         let report = report(&[keys]).unwrap();
         assert!(report.contains(expected), "{report}");
@@ -135,7 +135,7 @@ proptest! {
     }
 
     #[test]
-    fn port_claims_match_a_brute_force_comparison(
+    fn published_port_conflicts_match_a_brute_force_search(
         steps in prop::collection::vec((listener(), any::<bool>()), 1..67),
     ) {
         let (mut claims, mut listeners) = (PortClaims::default(), Vec::new());

@@ -120,7 +120,7 @@ fn defaults_are_filled_in() {
 }
 
 #[test]
-fn changed_host_keys_are_reported_as_needing_a_restart() {
+fn changed_host_settings_are_reported_as_needing_a_restart() {
     let config =
         parse("[host]\nmemory = \"1GiB\"\ncrypto = \"aws-lc\"\noffload = \"auto\"").unwrap();
     assert_eq!(Host::default().keys_needing_restart(&config.host), ["host.memory", "host.crypto"]);

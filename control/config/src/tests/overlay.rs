@@ -30,7 +30,7 @@ fn conflict_message(text: &str, line: usize, column: usize, key: &str) -> String
 }
 
 #[test]
-fn parses_underlay_peer_overlay_and_remote_keys() {
+fn parses_underlay_peer_overlay_and_remote_endpoint_settings() {
     let config = parse(FULL).unwrap();
     let underlay = config.underlay.unwrap();
     assert_eq!(underlay.address, Some("192.0.2.11".parse().unwrap()));
@@ -220,7 +220,7 @@ fn peer_names_and_addresses_must_not_conflict() {
 }
 
 #[test]
-fn ports_and_parents_must_not_use_peer_or_underlay_names() {
+fn ports_and_parent_devices_must_not_reuse_the_name_of_a_peer_or_the_underlay() {
     let port = |name: &str, rest: &str| {
         with_tables(&format!("[[port]]\nname = \"{name}\"\nnetwork = \"web\"\n{rest}"))
     };
@@ -265,7 +265,7 @@ fn remote_addresses_must_be_free_and_in_a_subnet() {
 }
 
 #[test]
-fn remotes_must_refer_to_an_existing_peer_and_overlay() {
+fn remote_endpoints_must_refer_to_an_existing_peer_and_overlay() {
     let remote = |network: &str, peer: &str| {
         with_tables(&format!(
             "[[remote]]\nnetwork = \"{network}\"\npeer = \"{peer}\"\naddress = \"10.0.9.71\""

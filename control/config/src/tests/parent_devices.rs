@@ -39,7 +39,7 @@ fn parses_each_port_kind() {
 #[test]
 fn parses_untagged_vlan_and_trunk_parents() {
     let config = parse(FULL).unwrap();
-    let [_, _, lan10, trunked, house, _] = &config.networks[..] else { panic!("six networks") };
+    let [_, _, lan10, trunked, untagged, _] = &config.networks[..] else { panic!("six networks") };
     let parent = |device: &str, io, lan| {
         let (device, kind) = (device.to_owned(), ParentKind::Macvlan);
         Some(Parent { device, io, prefer_offload: false, lan, kind })
@@ -49,17 +49,17 @@ fn parses_untagged_vlan_and_trunk_parents() {
     let trunk = Trunk { tagged: vids(&[10, 20]), native: Vid::new(1) };
     assert_eq!(trunked.parent, parent("eth1", Io::Auto, Lan::Trunk(trunk)));
     let with_offload = |parent| Parent { prefer_offload: true, ..parent };
-    assert_eq!(house.parent, parent("eth2", Io::Auto, Lan::Untagged).map(with_offload));
+    assert_eq!(untagged.parent, parent("eth2", Io::Auto, Lan::Untagged).map(with_offload));
     // Hosts behind a trunk use their own addresses.
-    assert!(lan10.anti_spoof && !trunked.anti_spoof && house.anti_spoof);
+    assert!(lan10.anti_spoof && !trunked.anti_spoof && untagged.anti_spoof);
     // On a LAN, heddle does not take the first address as its gateway.
     assert_eq!(lan10.subnets[0].gateway, None);
-    assert_eq!(house.subnets[0].gateway, Some("192.168.57.11".parse().unwrap()));
-    assert_eq!(house.subnets[1].gateway, None);
+    assert_eq!(untagged.subnets[0].gateway, Some("192.168.57.11".parse().unwrap()));
+    assert_eq!(untagged.subnets[1].gateway, None);
 }
 
 #[test]
-fn default_routes_go_to_routers_before_gateways() {
+fn default_route_prefers_a_reserved_router_address_to_the_gateway() {
     let config = parse(FULL).unwrap();
     let next_hops = |network: usize| -> Vec<String> {
         config.networks[network].next_hops().map(|address| address.to_string()).collect()
@@ -129,31 +129,31 @@ fn invalid_vlan_ids_and_trunks_are_rejected() {
 
 #[test]
 fn networks_on_one_parent_must_use_different_vlans() {
-    let house = with_parent("house", "bridge", "");
+    let untagged = with_parent("house", "bridge", "");
     let (vlan10, vlan1) =
         (with_parent("ten", "vlan", "vlan = 10"), with_parent("one", "vlan", "vlan = 1"));
     let trunk = with_parent("trunk", "vlan", "trunk = [10, 20]\nnative = 1");
     let trunk2 = with_parent("same", "vlan", "trunk = [20]\nnative = 1");
-    for networks in [[&house, &vlan10, &trunk, &trunk2], [&vlan1, &vlan10, &trunk2, &trunk]] {
+    for networks in [[&untagged, &vlan10, &trunk, &trunk2], [&vlan1, &vlan10, &trunk2, &trunk]] {
         parse(&networks.map(String::as_str).concat()).unwrap();
     }
     let conflict = |networks: &[&String], key: &str| {
         let text: String = networks.iter().map(|network| network.as_str()).collect();
         conflict_message(&text, &format!("network[{}].{key}", networks.len() - 1))
     };
-    let house2 = house.replace("house", "again");
+    let second_untagged = untagged.replace("house", "again");
     let message = "a parent other than eth1, whose untagged frames belong to network `house`";
-    assert_eq!(conflict(&[&house, &house2], "parent"), message);
+    assert_eq!(conflict(&[&untagged, &second_untagged], "parent"), message);
     let message = conflict(&[&vlan10, &vlan10.replace("\"ten\"", "\"more\"")], "vlan");
     assert_eq!(message, "a VLAN of eth1 not used by network `ten`");
     let message = conflict(&[&trunk, &trunk2.replace("native = 1", "native = 2")], "native");
     assert_eq!(message, "1, the native VLAN of eth1 set by network `trunk`");
     // Two networks would own the native VLAN, in any order of definition.
-    let message = conflict(&[&trunk, &vlan1, &house], "parent");
+    let message = conflict(&[&trunk, &vlan1, &untagged], "parent");
     assert!(message.contains("(set by `trunk`) belongs to network `one`"), "{message}");
-    let message = conflict(&[&trunk, &house, &vlan1], "vlan");
+    let message = conflict(&[&trunk, &untagged, &vlan1], "vlan");
     assert!(message.contains("(set by `trunk`), which belongs to network `house`"), "{message}");
-    assert!(conflict(&[&house, &vlan1, &trunk], "native").contains("`one`, since the untagged"));
+    assert!(conflict(&[&untagged, &vlan1, &trunk], "native").contains("`one`, since the untagged"));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
 }
 
 #[test]
-fn af_xdp_parent_rejects_networks_with_unknown_mac_addresses() {
+fn af_xdp_parent_device_rejects_trunks_and_networks_without_anti_spoofing() {
     let xdp = with_parent("xdp", "vlan", "vlan = 10\nio = \"af_xdp\"");
     let trunk = with_parent("trunk", "vlan", "trunk = [20]");
     let no_anti_spoof = with_parent("open", "bridge", "anti_spoof = false");

@@ -104,12 +104,12 @@ fn networks_and_ports_round_trip_through_json() {
 
 proptest! {
     #[test]
-    fn mutated_configurations_round_trip_or_get_located_errors(text in mutated_config(6)) {
+    fn mutated_configurations_round_trip_or_get_errors_with_source_positions(text in mutated_config(6)) {
         parse_and_check(&text)?;
     }
 
     #[test]
-    fn arbitrary_text_parses_or_gets_located_errors(text: String) {
+    fn arbitrary_text_parses_or_gets_errors_with_source_positions(text: String) {
         parse_and_check(&text)?;
     }
 

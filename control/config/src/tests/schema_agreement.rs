@@ -181,7 +181,7 @@ fn all_descriptions(keys: &'static [KeySpec]) -> Vec<*const str> {
 }
 
 #[test]
-fn examples_have_every_key_and_are_valid() {
+fn example_configurations_cover_every_setting_and_are_valid() {
     let mut missing_keys = all_descriptions(ROOT.keys);
     for example in examples() {
         assert_eq!(problems(&example), []);
@@ -198,16 +198,17 @@ fn examples_have_every_key_and_are_valid() {
 /// The parser and the JSON schema both reject values of the wrong type, which shows that each key is read. The parser
 /// accepts the schema's keywords, range limits and examples.
 #[test]
-fn the_reader_and_the_schema_agree_on_each_key() {
-    let types = json!([1.5, null, true, -1, "\u{1}", [[]], { "\u{1}": 1.5 }]);
+fn config_parser_and_json_schema_accept_the_same_values_for_each_setting() {
+    let wrong_type_values = json!([1.5, null, true, -1, "\u{1}", [[]], { "\u{1}": 1.5 }]);
     for example in examples() {
         for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
             let mut rejections = 0;
-            for value in types.as_array().unwrap() {
+            for value in wrong_type_values.as_array().unwrap() {
                 let document = with_value(&example, &pointer, value.clone());
-                let is_wrong = |kind: &Kind| matches!(kind, Kind::WrongType | Kind::UnknownKey);
+                let is_type_error =
+                    |kind: &Kind| matches!(kind, Kind::WrongType | Kind::UnknownKey);
                 let (problems, case) = (problems(&document), format!("{pointer} = {value}"));
-                let reader_rejects = problems.iter().any(|(_, kind, _)| is_wrong(kind));
+                let reader_rejects = problems.iter().any(|(_, kind, _)| is_type_error(kind));
                 match VALIDATOR.is_valid(&document) {
                     true => assert!(!reader_rejects, "only the reader refuses {case}"),
                     false => assert!(!problems.is_empty(), "only the schema refuses {case}"),
@@ -215,16 +216,16 @@ fn the_reader_and_the_schema_agree_on_each_key() {
                 rejections += usize::from(reader_rejects);
             }
             assert!(rejections > 2, "{pointer} is not read");
-            agree_on_values(&example, key.shape, &pointer);
+            assert_values_agree(&example, key.shape, &pointer);
         }
     }
 }
 
-fn agree_on_values(example: &Value, shape: Shape, pointer: &str) {
+fn assert_values_agree(example: &Value, shape: Shape, pointer: &str) {
     let value_error = |value: Value| {
-        let is_bad = |kind: &Kind| matches!(kind, Kind::BadValue | Kind::WrongType);
+        let is_value_error = |kind: &Kind| matches!(kind, Kind::BadValue | Kind::WrongType);
         let mut problems = problems(&with_value(example, pointer, value)).into_iter();
-        problems.find(|(_, kind, _)| is_bad(kind)).map(|(_, _, expected)| expected)
+        problems.find(|(_, kind, _)| is_value_error(kind)).map(|(_, _, expected)| expected)
     };
     match shape {
         Shape::Keywords(keywords) => {
@@ -245,9 +246,9 @@ fn agree_on_values(example: &Value, shape: Shape, pointer: &str) {
             assert_eq!(value_error(json!(text)), None, "{pointer}")
         }
         Shape::AnyOf(shapes) => {
-            shapes.iter().for_each(|shape| agree_on_values(example, *shape, pointer))
+            shapes.iter().for_each(|shape| assert_values_agree(example, *shape, pointer))
         }
-        Shape::OneOrList(item) => agree_on_values(example, *item, pointer),
+        Shape::OneOrList(item) => assert_values_agree(example, *item, pointer),
         _ => {}
     }
 }

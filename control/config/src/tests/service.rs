@@ -66,7 +66,7 @@ fn service_vip_network_and_name_are_validated() {
 }
 
 #[test]
-fn service_requires_ports_and_one_target_per_backend() {
+fn service_requires_ports_and_each_backend_either_an_endpoint_or_an_address() {
     assert_rejected(&service("vip = \"10.0.9.2\""), 5, 1, "service[0].ports", Kind::MissingKey);
     let text =
         |backend: &str| service(&format!("vip = \"10.0.9.2\"\n{PORTS}\nbackends = [{backend}]"));
@@ -78,7 +78,7 @@ fn service_requires_ports_and_one_target_per_backend() {
 }
 
 #[test]
-fn a_round_robin_service_needs_a_port_only_for_its_health_check() {
+fn a_dns_round_robin_service_needs_a_port_only_for_its_health_check() {
     let text = |extra: &str| {
         service(&format!("mode = \"dnsrr\"\nbackends = [{{ endpoint = \"b\" }}]\n{extra}"))
     };

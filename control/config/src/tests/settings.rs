@@ -7,7 +7,7 @@ use dataplane::aead::Cipher;
 use super::*;
 
 #[test]
-fn parses_every_cluster_key() {
+fn parses_every_cluster_setting() {
     let Cluster { listen, join, .. } = parse(FULL).unwrap().cluster;
     assert_eq!(listen, Some(([192, 0, 2, 11], 7000).into()));
     let join: Vec<_> = join.iter().map(ToString::to_string).collect();
@@ -42,7 +42,7 @@ fn invalid_cluster_values_are_rejected() {
 }
 
 #[test]
-fn parses_the_outside_table() {
+fn parses_the_egress_nat_settings() {
     assert_eq!(parse("").unwrap().outside, Outside::default());
     let text = "[outside]\nmasquerade = false\ndevice = \"out\"\nsubnets = [\"10.0.0.0/31\"]\n";
     let outside = parse(text).unwrap().outside;
@@ -60,7 +60,7 @@ fn transfer_subnets_need_two_addresses_and_distinct_ip_versions() {
 }
 
 #[test]
-fn parses_every_encryption_key() {
+fn parses_every_encryption_setting() {
     let time = Duration::from_secs(5400);
     let (cipher, udp_encap) = (Cipher::Aes256Gcm, Some(true));
     let policy = KeyPolicy { cipher, udp_encap, time, packets: 1_000_000, bytes: 1 << 40 };
@@ -69,7 +69,7 @@ fn parses_every_encryption_key() {
 }
 
 #[test]
-fn absent_encryption_keys_get_their_defaults() {
+fn absent_encryption_settings_get_their_defaults() {
     let default = Encryption { port: 7947, policy: KeyPolicy::default() };
     let auto = "[encryption]\nrotate = { packets = \"auto\", bytes = \"auto\" }";
     for text in ["", "[encryption]", "[encryption]\nrotate = {}", auto] {

@@ -10,7 +10,7 @@ use super::{Transport, Underlay};
 use crate::document::Value;
 use crate::document::fields::Fields;
 use crate::document::key::{Format, choice, integer, keys, keywords};
-use crate::document::values::{BOOLEAN, CIPHER, Mismatch, NAME, PATH};
+use crate::document::values::{BOOLEAN, CIPHER, NAME, PATH, ValueError};
 use crate::schema::shape::Shape;
 
 /// The lowest SPI that the XDP program passes to the host's own IPsec.
@@ -76,11 +76,11 @@ keys! {
     udp_encap: bool = BOOLEAN;
 }
 
-const UP_TO_MAX_WINDOW: Format<u32> = integer!(0, *SIZES.end() as u64);
+const WINDOW_SIZE_RANGE: Format<u32> = integer!(0, *SIZES.end() as u64);
 const REPLAY_WINDOW: Format<u32> =
-    Format::new(UP_TO_MAX_WINDOW.shape, |node| match (UP_TO_MAX_WINDOW.parse)(node)? {
+    Format::new(WINDOW_SIZE_RANGE.shape, |node| match (WINDOW_SIZE_RANGE.parse)(node)? {
         packets if packets == 0 || SIZES.contains(&packets) => Ok(packets),
-        _ => Err(Mismatch::bad_value("0, or an integer from 32 to 65536", "")),
+        _ => Err(ValueError::bad_value("0, or an integer from 32 to 65536", "")),
     });
 
 const SPI: Format<Spi> = Format::new(
@@ -96,10 +96,10 @@ const SPI: Format<Spi> = Format::new(
                 digits.and_then(|digits| u32::from_str_radix(digits, 16).ok())
             }
             Value::Integer(number, _) => number.and_then(|number| u32::try_from(number).ok()),
-            _ => return Err(Mismatch::wrong_type(expected)),
+            _ => return Err(ValueError::wrong_type(expected)),
         };
         let advice = "SPIs below 0x100 are reserved";
-        number.and_then(Spi::new).ok_or_else(|| Mismatch::bad_value(expected, advice))
+        number.and_then(Spi::new).ok_or_else(|| ValueError::bad_value(expected, advice))
     },
 );
 

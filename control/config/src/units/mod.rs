@@ -11,63 +11,28 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use spelling::Scale;
+use spelling::UnitScale;
 
 /// An error in a number with a unit.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum BadUnit {
-    /// The text does not start with a digit.
     #[error("`{text}` does not start with a number")]
-    NoNumber {
-        /// The whole text.
-        text: String,
-    },
-    /// The number has no unit.
+    NoNumber { text: String },
     #[error("`{text}` has no unit; the units are {units}")]
-    NoUnit {
-        /// The whole text.
-        text: String,
-        /// The units of this kind of value.
-        units: &'static str,
-    },
-    /// The unit is unknown.
+    NoUnit { text: String, units: &'static str },
     #[error("`{unit}` in `{text}` is not a unit; the units are {units}")]
-    UnknownUnit {
-        /// The whole text.
-        text: String,
-        /// The unknown unit.
-        unit: String,
-        /// The units of this kind of value.
-        units: &'static str,
-    },
-    /// Other tools disagree on the unit's meaning.
+    UnknownUnit { text: String, unit: String, units: &'static str },
     #[error("`{text}` is ambiguous: it may mean {readings}")]
-    Ambiguous {
-        /// The whole text.
-        text: String,
-        /// Both meanings, with their clear spellings.
-        readings: String,
-    },
-    /// A decimal comma, or a fraction of the smallest unit.
+    Ambiguous { text: String, readings: String },
     #[error(
         "`{text}` has an invalid fraction; write a decimal point, and no fraction of the smallest unit"
     )]
-    Fraction {
-        /// The whole text.
-        text: String,
-    },
-    /// The parts of a duration are not in descending order, as in `5m2h`.
+    Fraction { text: String },
     #[error("the parts of `{text}` do not go from larger to smaller units")]
-    Order {
-        /// The whole text.
-        text: String,
-    },
-    /// The value overflows 64 bits.
+    Order { text: String },
     #[error("`{text}` is too large")]
-    TooLarge {
-        /// The whole text.
-        text: String,
-    },
+    TooLarge { text: String },
 }
 
 /// A unit's name, and its size in the smallest unit.
@@ -214,7 +179,7 @@ quantity!(
 fn parse_quantity<'t>(
     text: &str,
     rest: &'t str,
-    parse_unit: fn(&str) -> Option<Scale>,
+    parse_unit: fn(&str) -> Option<UnitScale>,
     names: &'static str,
 ) -> Result<(u64, u64, &'t str), BadUnit> {
     let digits = |rest: &'t str| {
@@ -235,11 +200,13 @@ fn parse_quantity<'t>(
         return Err(BadUnit::NoUnit { text: text.to_owned(), units: names });
     }
     let scale = match parse_unit(unit).ok_or_else(|| unknown_unit(text, unit, names))? {
-        Scale::Factor(1) if fraction.contains(|digit| digit != '0') => {
+        UnitScale::Factor(1) if fraction.contains(|digit| digit != '0') => {
             Err(BadUnit::Fraction { text: text.to_owned() })
         }
-        Scale::Factor(scale) => Ok(scale),
-        Scale::Ambiguous(readings) => Err(BadUnit::Ambiguous { text: text.to_owned(), readings }),
+        UnitScale::Factor(scale) => Ok(scale),
+        UnitScale::Ambiguous(readings) => {
+            Err(BadUnit::Ambiguous { text: text.to_owned(), readings })
+        }
     }?;
     // Horner's method, from the last digit on, rounds down exactly.
     let scaled_fraction =
@@ -272,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duration_parts_add_up_and_must_descend() {
+    fn duration_parts_add_up_and_must_go_from_larger_to_smaller_units() {
         let seconds = |text: &str| text.parse::<Interval>().map(|i| i.duration().as_secs());
         assert_eq!(seconds("2h11m"), Ok(7_860));
         assert_eq!(seconds("300s"), Ok(300));

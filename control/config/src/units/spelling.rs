@@ -1,19 +1,19 @@
 //! The spellings of units in heddle, Docker, tc and Kubernetes.
 
 /// A unit's size.
-pub(super) enum Scale {
+pub(super) enum UnitScale {
     /// A multiple of the smallest unit.
     Factor(u64),
     /// Tools disagree on the unit's meaning. The string describes both meanings for the error message.
     Ambiguous(String),
 }
 
-pub(super) fn time(unit: &str) -> Option<Scale> {
+pub(super) fn time(unit: &str) -> Option<UnitScale> {
     const SECOND: u64 = 1_000_000_000;
     if unit == "M" {
-        return Some(Scale::Ambiguous("minutes (`min`) or months".to_owned()));
+        return Some(UnitScale::Ambiguous("minutes (`min`) or months".to_owned()));
     }
-    Some(Scale::Factor(match &*unit.to_lowercase() {
+    Some(UnitScale::Factor(match &*unit.to_lowercase() {
         "d" | "day" | "days" => 86_400 * SECOND,
         "h" | "hr" | "hour" | "hours" => 3_600 * SECOND,
         "m" | "min" | "mins" | "minute" | "minutes" => 60 * SECOND,
@@ -27,19 +27,19 @@ pub(super) fn time(unit: &str) -> Option<Scale> {
 
 /// Parses a size unit. Exact SI spellings are powers of 1,000; all others are powers of 1,024, as
 /// for Docker and tc.
-pub(super) fn size(unit: &str) -> Option<Scale> {
+pub(super) fn size(unit: &str) -> Option<UnitScale> {
     let (power, rest) = split_prefix(unit);
     let base: u64 = if matches!(unit, "kB" | "MB" | "GB" | "TB") { 1000 } else { 1024 };
     let rest = rest.to_ascii_lowercase();
     let is_size = rest == "b" || power > 0 && matches!(&*rest, "" | "i" | "ib");
-    is_size.then(|| Scale::Factor(base.pow(power)))
+    is_size.then(|| UnitScale::Factor(base.pow(power)))
 }
 
-pub(super) fn bit_rate(unit: &str) -> Option<Scale> {
+pub(super) fn bit_rate(unit: &str) -> Option<UnitScale> {
     let (power, rest) = split_prefix(unit);
     if matches!(unit, "mbps" | "gbps" | "tbps") || rest == "BPS" {
         let prefix = ["", "k", "M", "G", "T"].get(power as usize)?;
-        return Some(Scale::Ambiguous(format!(
+        return Some(UnitScale::Ambiguous(format!(
             "bytes per second, as for tc (`{prefix}B/s`), or bits (`{prefix}bit`)"
         )));
     }
@@ -53,12 +53,12 @@ pub(super) fn bit_rate(unit: &str) -> Option<Scale> {
         _ if matches!(&*rest.to_ascii_lowercase(), "bit" | "bit/s" | "bits/s") => 1,
         _ => return None,
     };
-    Some(Scale::Factor(bits * base.pow(power)))
+    Some(UnitScale::Factor(bits * base.pow(power)))
 }
 
-pub(super) fn packet_rate(unit: &str) -> Option<Scale> {
+pub(super) fn packet_rate(unit: &str) -> Option<UnitScale> {
     let (power, rest) = split_prefix(unit);
-    (power <= 2 && rest.eq_ignore_ascii_case("pps")).then(|| Scale::Factor(1000_u64.pow(power)))
+    (power <= 2 && rest.eq_ignore_ascii_case("pps")).then(|| UnitScale::Factor(1000_u64.pow(power)))
 }
 
 /// Splits off a leading k, M, G or T in either case, and returns its exponent (1 to 4, or 0).

@@ -11,11 +11,11 @@ use crate::{Address, Kind, Network, Path, Problem};
 
 /// The explicit addresses in use, by network name.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AddressOwners(HashMap<String, Owners>);
+pub(super) struct AddressOwners(HashMap<String, NetworkOwners>);
 
 /// The owner of each IP and MAC address in one network, as named in messages.
 #[derive(Debug, Clone, Default)]
-struct Owners {
+struct NetworkOwners {
     addresses: HashMap<IpAddr, Arc<str>>,
     macs: HashMap<MacAddr, Arc<str>>,
 }

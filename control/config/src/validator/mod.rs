@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use dataplane::ids::MacAddr;
 
 use self::addresses::AddressOwners;
-use self::parents::Parents;
-use self::problems::{check_name, conflict, name_conflict, require_none, unknown_reference};
+use self::parents::ParentIndex;
+use self::problems::{check_name, conflict, name_conflict, problems_to_result, unknown_reference};
 use self::step::Step;
-use self::tunnels::Tunnels;
+use self::tunnels::TunnelIndex;
 use crate::service::{PortClaims, Service, protocol_name};
 use crate::{
     Address, Driver, Io, Netns, Network, Parent, ParentKind, Peer, Port, Problem, Remote, Sa,
@@ -41,8 +41,8 @@ pub struct ObjectValidator {
     services: HashSet<String>,
     /// The service that owns each published port.
     published: PortClaims,
-    parents: Parents,
-    pub(crate) tunnels: Tunnels,
+    parents: ParentIndex,
+    pub(crate) tunnels: TunnelIndex,
     remotes: usize,
     /// The name of the port that uses each device.
     devices: HashMap<DeviceKey, String>,
@@ -61,7 +61,7 @@ impl ObjectValidator {
         let port = self.ports.get(&peer.name).map(|port| format!("port `{port}`"));
         let owner = port.or_else(|| self.parent_named(&peer.name));
         problems.extend(owner.map(|owner| name_in_use(&peer.name, &owner)));
-        require_none(problems)?;
+        problems_to_result(problems)?;
         self.tunnels.insert_peer(peer);
         Ok(())
     }
@@ -70,7 +70,7 @@ impl ObjectValidator {
     pub fn add_sa(&mut self, sa: &Sa) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.sa_conflicts(sa);
         problems.extend(self.tunnels.unknown_peer(&sa.peer));
-        require_none(problems)?;
+        problems_to_result(problems)?;
         self.tunnels.insert_sa(sa);
         Ok(())
     }
@@ -85,7 +85,7 @@ impl ObjectValidator {
             problems.extend(self.parent_device_conflict(parent));
         }
         problems.extend(self.tunnels.overlay_conflicts(network));
-        require_none(problems)?;
+        problems_to_result(problems)?;
         if let Some(parent) = &network.parent {
             self.parents.insert_network(network, parent);
         }
@@ -115,7 +115,7 @@ impl ObjectValidator {
             problems.extend(port.mac.and_then(|mac| owners.mac_conflict(network, mac, "mac")));
             problems.extend(owners.conflicts(&port.addresses, network, "address", "port"));
         }
-        require_none(problems)?;
+        problems_to_result(problems)?;
         self.insert_port(port);
         Ok(())
     }
@@ -130,7 +130,7 @@ impl ObjectValidator {
             problems.extend(service.conflicts(network));
             problems.extend(self.addresses.conflicts(&vips(service), network, "vip", "service"));
         }
-        require_none(problems)?;
+        problems_to_result(problems)?;
         self.insert_service(service);
         Ok(())
     }
@@ -146,7 +146,7 @@ impl ObjectValidator {
         if let Some(network) = self.referenced_network(&remote.network, &mut problems) {
             problems.extend(self.remote_conflicts(remote, network));
         }
-        require_none(problems)?;
+        problems_to_result(problems)?;
         self.insert_remote(remote);
         Ok(())
     }

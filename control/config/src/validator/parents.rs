@@ -15,7 +15,7 @@ const _: () = assert!(MAX_MACS == 4096);
 
 /// The usage of each parent, by device name.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Parents(BTreeMap<String, ParentUsage>);
+pub(crate) struct ParentIndex(BTreeMap<String, ParentUsage>);
 
 /// Which networks use one parent, and for what.
 #[derive(Debug, Clone, Default)]
@@ -36,7 +36,7 @@ struct ParentUsage {
     vlans: BTreeMap<Vid, String>,
 }
 
-impl Parents {
+impl ParentIndex {
     /// A network that the device is the parent of, if there is one.
     pub(crate) fn network_on(&self, device: &str) -> Option<&str> {
         self.0.get(device).map(|usage| &*usage.any_network)

@@ -9,7 +9,7 @@ pub const MAX_OBJECTS: usize = 65_000;
 const MAX_SUGGESTION_CANDIDATES: usize = 256;
 
 /// Fails if there is a problem.
-pub(super) fn require_none(problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
+pub(super) fn problems_to_result(problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 

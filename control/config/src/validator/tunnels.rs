@@ -13,7 +13,7 @@ const ADD_UNDERLAY: &str = "add [underlay] with the `device` that reaches the pe
 
 /// The underlay, peers, static SAs and explicit VNIs.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Tunnels {
+pub(crate) struct TunnelIndex {
     /// The underlay. `Some(None)` marks an invalid one, against which nothing is checked.
     underlay: Option<Option<Underlay>>,
     /// The peers by name. `None` marks an invalid peer.
@@ -28,7 +28,7 @@ pub(crate) struct Tunnels {
     vnis: HashMap<Vni, String>,
 }
 
-impl Tunnels {
+impl TunnelIndex {
     pub(crate) fn set_underlay(&mut self, underlay: Option<Underlay>) {
         self.underlay = Some(underlay);
     }
@@ -128,7 +128,7 @@ impl Tunnels {
     /// Checks an overlay's explicit MTU against the underlay's explicit MTU.
     fn mtu_conflict(&self, network: &Network) -> Option<Problem> {
         let underlay_mtu = self.underlay.as_ref()?.as_ref()?.mtu?;
-        let ipv6 = self.family_reference()?.0.is_ipv6();
+        let ipv6 = self.ip_version_source()?.0.is_ipv6();
         let overlay = network.overlay?;
         let max_mtu =
             overlay_mtu(underlay_mtu, ipv6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
@@ -174,14 +174,14 @@ impl Tunnels {
         if let Some(owner) = peer.addresses().find_map(|address| self.addresses.get(&address)) {
             return Some(format!("an address not used by peer `{owner}`"));
         }
-        let (reference_address, owner) = self.family_reference()?;
+        let (reference_address, owner) = self.ip_version_source()?;
         let expected =
             || format!("an {} address, to match {owner}", underlay::family_name(reference_address));
         (reference_address.is_ipv4() != peer.address.is_ipv4()).then(expected)
     }
 
     /// An address that determines the underlay's IP version, and a description of its owner.
-    fn family_reference(&self) -> Option<(IpAddr, String)> {
+    fn ip_version_source(&self) -> Option<(IpAddr, String)> {
         let local = self.underlay.iter().flatten().find_map(|underlay| underlay.address);
         let local = local.map(|address| (address, "[underlay]".to_owned()));
         local.or_else(|| {

@@ -19,14 +19,14 @@ const MAX_INBOUND_EPOCHS: usize = 16;
 
 /// The SAs with one peer. This has no secrets, and is passed on in a hot restart. Its methods return commands for the data plane.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Epochs {
+pub(super) struct SaEpochs {
     /// The inbound SAs of each key exchange, oldest first.
-    inbound: Vec<Inbound>,
-    outbound: Option<Outbound>,
+    inbound: Vec<InboundEpoch>,
+    outbound: Option<OutboundEpoch>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Inbound {
+struct InboundEpoch {
     #[serde(rename = "link")]
     conn: ConnectionId,
     /// The SPI of each SA, indexed by the peer's sending worker thread.
@@ -38,7 +38,7 @@ struct Inbound {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Outbound {
+struct OutboundEpoch {
     /// The SPI of each SA, indexed by this host's sending worker thread.
     spis: Vec<Spi>,
     cipher: Cipher,
@@ -49,7 +49,7 @@ struct Outbound {
     expires_at: Duration,
 }
 
-impl Epochs {
+impl SaEpochs {
     /// Creates an inbound SA for each of the peer's workers. The peer starts to use them within
     /// [`EXCHANGE_TIMEOUT`].
     pub(super) fn install_inbound(
@@ -65,7 +65,7 @@ impl Epochs {
         let spis = sas.iter().map(|sa| sa.spi).collect();
         let grace = MAX_GRACE_PERIOD.min(params.lifetime() / GRACE_DIVISOR);
         let expires_at = cx.now + EXCHANGE_TIMEOUT + params.lifetime() + grace;
-        self.inbound.push(Inbound { conn, spis, expires_at, grace });
+        self.inbound.push(InboundEpoch { conn, spis, expires_at, grace });
         sas.into_iter().map(Command::InstallInbound).collect()
     }
 
@@ -82,7 +82,7 @@ impl Epochs {
         let commands = params.workers().zip(&spis).map(sa).collect();
         let SaParameters { cipher, udp_encap: in_udp, .. } = params;
         let (installed_at, expires_at) = (cx.now, cx.now + params.lifetime());
-        self.outbound = Some(Outbound { spis, cipher, in_udp, installed_at, expires_at });
+        self.outbound = Some(OutboundEpoch { spis, cipher, in_udp, installed_at, expires_at });
         commands
     }
 
@@ -115,7 +115,12 @@ impl Epochs {
 
     /// Starts the grace period of all inbound SAs, except those negotiated on `conn` and those from the same exchange as
     /// `sending`, the SPI that the peer reports using.
-    pub(super) fn retire(&mut self, conn: ConnectionId, sending: Option<Spi>, now: Duration) {
+    pub(super) fn retire_old_inbound(
+        &mut self,
+        conn: ConnectionId,
+        sending: Option<Spi>,
+        now: Duration,
+    ) {
         for epoch in &mut self.inbound {
             let is_in_use = sending.is_some_and(|spi| epoch.spis.contains(&spi));
             if !is_in_use && epoch.conn != conn {
@@ -125,7 +130,11 @@ impl Epochs {
     }
 
     /// Removes a connection's inbound SAs, which were never announced to the peer.
-    pub(super) fn withdraw(&mut self, conn: ConnectionId, cx: &mut Context) -> Vec<Command> {
+    pub(super) fn remove_unannounced(
+        &mut self,
+        conn: ConnectionId,
+        cx: &mut Context,
+    ) -> Vec<Command> {
         let epochs = self.inbound.iter_mut().filter(|epoch| epoch.conn == conn);
         epochs.for_each(|epoch| epoch.expires_at = cx.now);
         self.expire(cx.now, cx)
@@ -136,7 +145,7 @@ impl Epochs {
         let mut commands = Vec::new();
         for epoch in self.inbound.extract_if(.., |epoch| epoch.expires_at <= time) {
             epoch.spis.iter().for_each(|spi| _ = cx.spis.remove(spi));
-            commands.extend(removals(Direction::Inbound, &epoch.spis));
+            commands.extend(removal_commands(Direction::Inbound, &epoch.spis));
         }
         if self.outbound.as_ref().is_some_and(|outbound| outbound.expires_at <= time) {
             commands.extend(self.remove_outbound());
@@ -146,7 +155,7 @@ impl Epochs {
 
     pub(super) fn remove_outbound(&mut self) -> Vec<Command> {
         let spis = self.outbound.take().map(|outbound| outbound.spis);
-        removals(Direction::Outbound, &spis.unwrap_or_default()).collect()
+        removal_commands(Direction::Outbound, &spis.unwrap_or_default()).collect()
     }
 
     pub(super) fn next_timeout(&self) -> Option<Duration> {
@@ -168,7 +177,7 @@ impl Epochs {
     }
 }
 
-fn removals(direction: Direction, spis: &[Spi]) -> impl Iterator<Item = Command> {
+fn removal_commands(direction: Direction, spis: &[Spi]) -> impl Iterator<Item = Command> {
     let remove = move |(worker, &spi)| Command::Remove { direction, worker: WorkerId(worker), spi };
     (0..).zip(spis).map(remove)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::epochs::Epochs;
+use super::epochs::SaEpochs;
 use super::{Action, ConnectionId, Context, EXCHANGE_TIMEOUT, Event};
 use crate::message::{Message, SaParameters};
 use crate::secret::{Role, Secret};
@@ -28,7 +28,7 @@ const MAX_UNLOGGED_FAILURES: u32 = 3;
 #[derive(Debug)]
 pub(super) struct PeerState {
     pub(super) peer: Peer,
-    epochs: Epochs,
+    epochs: SaEpochs,
     exchange: Option<Exchange>,
     /// When the next exchange starts, if none is running.
     renewal: Duration,
@@ -42,7 +42,7 @@ pub(super) struct PeerState {
 struct Failures {
     count: u32,
     /// The length of the latest run of similar failures: all refusals by the peer, or all other errors. Each run is logged once.
-    run_length: u32,
+    similar_in_a_row: u32,
     last: Option<KeyExchangeError>,
     is_expiry_logged: bool,
 }
@@ -50,7 +50,7 @@ struct Failures {
 /// [`PeerState`] as passed on in a hot restart.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Saved {
-    epochs: Epochs,
+    epochs: SaEpochs,
     renewal: Duration,
     needs_udp: bool,
 }
@@ -168,7 +168,7 @@ impl PeerState {
                 Phase::Accepted(secret, remote)
             }
             (Phase::Proposed(secret), Received(Message::Accept { params, sending })) => {
-                self.epochs.retire(conn, sending, cx.now);
+                self.epochs.retire_old_inbound(conn, sending, cx.now);
                 local.udp_encap |= params.udp_encap;
                 let sas = self.epochs.install_inbound(conn, &secret, Role::Responder, params, cx);
                 self.apply(sas, Some(conn), cx);
@@ -181,11 +181,11 @@ impl PeerState {
             (Phase::Accepted(secret, remote), Received(Message::Installed { spis, sending }))
                 if local.has_spi_per_worker(&spis) =>
             {
-                self.epochs.retire(conn, sending, cx.now);
+                self.epochs.retire_old_inbound(conn, sending, cx.now);
                 let mut sas =
                     self.epochs.install_inbound(conn, &secret, Role::Initiator, remote, cx);
                 sas.extend(self.epochs.install_outbound(spis, secret, Role::Responder, local, cx));
-                self.succeed(sas, conn, cx);
+                self.complete_exchange(sas, conn, cx);
                 Phase::Completing
             }
             (Phase::Completing, Applied) => {
@@ -195,9 +195,9 @@ impl PeerState {
             (Phase::Offered(secret), Received(Message::Installed { spis, sending }))
                 if local.has_spi_per_worker(&spis) =>
             {
-                self.epochs.retire(conn, sending, cx.now);
+                self.epochs.retire_old_inbound(conn, sending, cx.now);
                 let sas = self.epochs.install_outbound(spis, secret, Role::Initiator, local, cx);
-                self.succeed(sas, conn, cx);
+                self.complete_exchange(sas, conn, cx);
                 Phase::Switching
             }
             (phase, Applied) => {
@@ -208,15 +208,15 @@ impl PeerState {
                 return cx.close(conn);
             }
             (Phase::Completed, Received(Message::Sending(spi))) => {
-                self.epochs.retire(conn, Some(spi), cx.now);
+                self.epochs.retire_old_inbound(conn, Some(spi), cx.now);
                 return cx.close(conn);
             }
             (phase, event) => {
                 self.exchange = Some(Exchange { conn, phase, local, expires_at });
                 let Event::Closed(failure) = event else {
-                    return self.fail(KeyExchangeError::Confused, cx);
+                    return self.abort_exchange(KeyExchangeError::Confused, cx);
                 };
-                return self.fail(failure, cx);
+                return self.abort_exchange(failure, cx);
             }
         };
         self.exchange = Some(Exchange { conn, phase, local, expires_at });
@@ -235,26 +235,26 @@ impl PeerState {
         let policy = cx.policy;
         let installed_at = self.epochs.installed_at().unwrap_or_default();
         // Some networks silently drop everything but TCP and UDP.
-        let is_silent = usage.packets >= UDP_FALLBACK_PACKETS && usage.received == 0;
+        let has_no_replies = usage.packets >= UDP_FALLBACK_PACKETS && usage.received == 0;
         let may_fall_back =
             policy.udp_encap.is_none() && !self.needs_udp && self.epochs.sends_plain_esp();
-        if is_silent && may_fall_back && installed_at + UDP_FALLBACK_DELAY <= cx.now {
+        if has_no_replies && may_fall_back && installed_at + UDP_FALLBACK_DELAY <= cx.now {
             self.needs_udp = true;
             cx.actions.push_back(Action::LogUdpFallback(self.peer));
             self.rekey_now(cx);
         }
-        let has_reached_halves = |halves: u64| {
+        let has_used_limit_halves = |halves: u64| {
             let threshold = |limit: u64| limit.saturating_mul(halves) / 2;
             usage.packets >= threshold(policy.packets) || usage.bytes >= threshold(policy.bytes)
         };
         if self.failures.count == 0 {
-            if has_reached_halves(2) {
+            if has_used_limit_halves(2) {
                 self.renewal = self.renewal.min(cx.now.max(installed_at + MIN_REKEY_INTERVAL));
             }
-        } else if has_reached_halves(4) {
+        } else if has_used_limit_halves(4) {
             let removals = self.epochs.remove_outbound();
             self.apply(removals, None, cx);
-        } else if has_reached_halves(3) {
+        } else if has_used_limit_halves(3) {
             self.warn_of_expiry(cx);
         }
     }
@@ -278,7 +278,7 @@ impl PeerState {
         }
         match &self.exchange {
             Some(exchange) if exchange.expires_at <= cx.now => {
-                self.fail(KeyExchangeError::Silent, cx)
+                self.abort_exchange(KeyExchangeError::Silent, cx)
             }
             None if self.renewal <= cx.now => self.start_exchange(cx),
             _ => {}
@@ -323,7 +323,7 @@ impl PeerState {
     }
 
     /// Installs the new outbound SAs and schedules the next rekeying.
-    fn succeed(&mut self, commands: Vec<Command>, conn: ConnectionId, cx: &mut Context) {
+    fn complete_exchange(&mut self, commands: Vec<Command>, conn: ConnectionId, cx: &mut Context) {
         self.apply(commands, Some(conn), cx);
         if std::mem::take(&mut self.failures).count > MAX_UNLOGGED_FAILURES {
             cx.actions.push_back(Action::LogRecovery(self.peer));
@@ -336,14 +336,14 @@ impl PeerState {
         let Exchange { conn, phase, .. } = self.exchange.take()?;
         cx.close(conn);
         if matches!(phase, Phase::Preparing(_) | Phase::Completing) {
-            let removals = self.epochs.withdraw(conn, cx);
+            let removals = self.epochs.remove_unannounced(conn, cx);
             self.apply(removals, None, cx);
         }
         Some(phase)
     }
 
     /// Aborts the exchange. The initiator retries, unless it already sends with the new SAs.
-    fn fail(&mut self, failure: KeyExchangeError, cx: &mut Context) {
+    fn abort_exchange(&mut self, failure: KeyExchangeError, cx: &mut Context) {
         match self.close_exchange(cx) {
             None | Some(Phase::Switching) => {}
             Some(phase) if phase.is_responder() => {
@@ -355,14 +355,14 @@ impl PeerState {
     }
 
     fn back_off(&mut self, failure: KeyExchangeError, cx: &mut Context) {
-        let Failures { count, run_length, last, .. } = &mut self.failures;
+        let Failures { count, similar_in_a_row, last, .. } = &mut self.failures;
         let backoff = INITIAL_BACKOFF * (1 << (*count).min(16));
         self.renewal = cx.now + cx.jitter(backoff.min(MAX_BACKOFF), 0.5);
         *count = count.saturating_add(1);
         let is_refusal = |failure: &KeyExchangeError| *failure == KeyExchangeError::Refused;
         let is_similar = last.as_ref().map(is_refusal) == Some(is_refusal(&failure));
-        *run_length = if is_similar { run_length.saturating_add(1) } else { 1 };
-        if *run_length == MAX_UNLOGGED_FAILURES + 1 {
+        *similar_in_a_row = if is_similar { similar_in_a_row.saturating_add(1) } else { 1 };
+        if *similar_in_a_row == MAX_UNLOGGED_FAILURES + 1 {
             cx.actions.push_back(Action::LogFailure(self.peer, failure.clone()));
         }
         *last = Some(failure);

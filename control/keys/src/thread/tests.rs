@@ -11,7 +11,7 @@ use crate::Direction;
 use crate::testing::{HOUR, Key, PEER, SaTable, WORKERS, new_identity};
 
 /// The timeout of each test step, long enough for a busy machine.
-const DEADLINE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A host's key exchange thread, and the SAs that it has installed.
 struct TestHost {
@@ -63,7 +63,7 @@ impl TestHost {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        let result = timeout(DEADLINE, wait).await;
+        let result = timeout(TEST_TIMEOUT, wait).await;
         assert!(result.is_ok(), "{failure:?} is not {expected:?}");
     }
 }
@@ -99,7 +99,7 @@ impl HostPair {
                 batch.published();
             }
         };
-        assert!(timeout(DEADLINE, work).await.is_ok(), "it takes too long");
+        assert!(timeout(TEST_TIMEOUT, work).await.is_ok(), "it takes too long");
     }
 
     /// Applies a command, and checks that every outbound SA has its inbound SA while both are in use.
@@ -158,7 +158,7 @@ async fn two_hosts_rotate_their_keys_and_survive_restarts() {
 
 /// The SAs last for hours, so no timer is involved.
 #[tokio::test]
-async fn sas_are_negotiated_and_removed_when_the_spec_changes() {
+async fn sas_are_negotiated_and_removed_when_the_peer_list_changes() {
     let mut pair = HostPair::new(2, HOUR);
     pair.run_until(HostPair::sas_match).await;
     let status = pair.hosts[0].thread.status();
@@ -213,7 +213,7 @@ async fn a_connection_that_breaks_during_the_handshake_is_not_a_refusal() {
 
 async fn time_until_closed(mut stream: TcpStream) -> Duration {
     let started = Instant::now();
-    let result = timeout(DEADLINE, stream.read_to_end(&mut Vec::new())).await;
+    let result = timeout(TEST_TIMEOUT, stream.read_to_end(&mut Vec::new())).await;
     match result.expect("the connection is closed") {
         Ok(length) if length <= tls::REFUSAL_ALERT.len() => {}
         Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
@@ -229,14 +229,15 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
     let to = SocketAddr::new(pair.hosts[0].address, KEY_EXCHANGE_PORT);
     // Connections from an unknown address are all closed at once.
     for _ in 0..257 {
-        let stream = dial(Some(address(5, 99)), to).await.expect("the port is open");
+        let stream = connect_from(Some(address(5, 99)), to).await.expect("the port is open");
         assert!(time_until_closed(stream).await < HANDSHAKE_TIMEOUT / 2);
     }
     // From a peer's address, only a few are kept, until the handshake timeout.
     let started = Instant::now();
     let mut streams = Vec::new();
     for _ in 0..67 {
-        streams.push(dial(Some(pair.hosts[1].address), to).await.expect("the port is open"));
+        streams
+            .push(connect_from(Some(pair.hosts[1].address), to).await.expect("the port is open"));
     }
     let mut kept_open = 0;
     for stream in streams {

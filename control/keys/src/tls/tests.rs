@@ -73,11 +73,12 @@ fn exporter_secret_is_shared_and_unique_per_connection() {
     let mut seen = HashSet::new();
     for (from, to) in [(&host_a, &host_b), (&host_a, &host_b), (&host_b, &host_a)] {
         let (client, server) = connect(from, to).unwrap();
-        let [client_secret, server_secret] = [secret(&client).unwrap(), secret(&server).unwrap()];
+        let [client_secret, server_secret] =
+            [export_secret(&client).unwrap(), export_secret(&server).unwrap()];
         assert_eq!(*client_secret.0, *server_secret.0);
         assert!(seen.insert(*client_secret.0));
-        assert_eq!(peer(&client), Ok(to.identity.fingerprint()));
-        assert_eq!(peer(&server), Ok(from.identity.fingerprint()));
+        assert_eq!(peer_fingerprint(&client), Ok(to.identity.fingerprint()));
+        assert_eq!(peer_fingerprint(&server), Ok(from.identity.fingerprint()));
         let group = client.negotiated_key_exchange_group().unwrap().name();
         assert_eq!(group, NamedGroup::X25519MLKEM768);
         assert_eq!(client.handshake_kind(), Some(HandshakeKind::Full));
@@ -124,6 +125,6 @@ fn no_secret_is_exported_without_the_alpn_name() {
     let mut client = host_a.tls.client(host_b.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).alpn_protocols = Vec::new();
     let (client, server) = handshake(client, &host_b).unwrap();
-    assert_eq!(secret(&client).map(drop), Err(Error::NoApplicationProtocol));
-    assert_eq!(secret(&server).map(drop), Err(Error::NoApplicationProtocol));
+    assert_eq!(export_secret(&client).map(drop), Err(Error::NoApplicationProtocol));
+    assert_eq!(export_secret(&server).map(drop), Err(Error::NoApplicationProtocol));
 }

@@ -71,7 +71,7 @@ fn check_shows_vlan_tagging_on_parents() {
 }
 
 #[test]
-fn check_lists_changes_to_the_host() {
+fn check_lists_the_devices_and_firewall_tables_that_the_host_would_get() {
     let summary_with = |extra: &str| check_text(&format!("{WEB}{extra}")).unwrap().to_string();
     assert!(summary_with("").contains("nftables table inet heddle-out"));
     let summary = summary_with("internal = true\n");
@@ -85,7 +85,7 @@ fn check_lists_changes_to_the_host() {
 }
 
 #[test]
-fn check_shows_a_published_range_as_one_entry() {
+fn check_shows_a_published_port_range_as_one_entry() {
     let text = "[[service]]\nname = \"a\"\nnetwork = \"web\"\n\
                 ports = [{ target = \"80-90\", published = \"[::1]:8080-8090\" }, { target = 91 }]\n";
     let summary = check_text(&[WEB, text].concat()).unwrap().to_string();

@@ -36,7 +36,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    fn blocks(&self, now: Duration) -> bool {
+    fn prevents_reuse(&self, now: Duration) -> bool {
         self.rests_until.is_none_or(|until| now < until)
     }
 }
@@ -55,85 +55,32 @@ pub struct Record {
 
 /// An error of address allocation or release.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The network has no subnets.
     #[error("there is no network `{0}` with addresses")]
     NoNetwork(String),
-    /// The network has no subnet of this family.
     #[error("the network `{network}` has no {family:?} subnet")]
-    NoSubnet {
-        /// The network's name.
-        network: String,
-        /// The requested IP version.
-        family: Family,
-    },
-    /// No address is left.
+    NoSubnet { network: String, family: Family },
     #[error(
         "no address is left in {pool} of the network `{network}`: {held} are in use and {resting} \
          are quarantined before reuse"
     )]
-    Exhausted {
-        /// The network's name.
-        network: String,
-        /// The allocation ranges of its subnets.
-        pool: String,
-        /// The number of leased addresses.
-        held: usize,
-        /// The number of quarantined addresses.
-        resting: usize,
-    },
-    /// An address in no subnet of the network.
+    Exhausted { network: String, pool: String, held: usize, resting: usize },
     #[error("{address} is in no subnet of the network `{network}`")]
-    Outside {
-        /// The network's name.
-        network: String,
-        /// The address.
-        address: IpAddr,
-    },
+    Outside { network: String, address: IpAddr },
     /// The address is the gateway's, is reserved, is the network or broadcast address, or is in use
     /// on another host.
     #[error("{address} in the network `{network}` is reserved or in use on another host")]
-    NotForEndpoints {
-        /// The network's name.
-        network: String,
-        /// The address.
-        address: IpAddr,
-    },
-    /// The address is leased to another owner.
+    NotForEndpoints { network: String, address: IpAddr },
     #[error("{address} in the network `{network}` belongs to `{owner}`")]
-    Taken {
-        /// The network's name.
-        network: String,
-        /// The address.
-        address: IpAddr,
-        /// The current owner.
-        owner: String,
-    },
-    /// The address is quarantined after its release by another owner.
+    Taken { network: String, address: IpAddr, owner: String },
     #[error(
         "{address} in the network `{network}` was released by `{owner}` and is quarantined for \
          another {left:?}"
     )]
-    Resting {
-        /// The network's name.
-        network: String,
-        /// The address.
-        address: IpAddr,
-        /// The last owner.
-        owner: String,
-        /// The remaining quarantine time.
-        left: Duration,
-    },
-    /// The address to release is not leased to this owner.
+    Resting { network: String, address: IpAddr, owner: String, left: Duration },
     #[error("{address} in the network `{network}` does not belong to `{owner}`")]
-    NotHeld {
-        /// The network's name.
-        network: String,
-        /// The address.
-        address: IpAddr,
-        /// The owner that tried to release it.
-        owner: String,
-    },
+    NotHeld { network: String, address: IpAddr, owner: String },
 }
 
 /// The address pools and leases of all networks.
@@ -200,7 +147,7 @@ impl Ipam {
             state.leases.remove(address);
         }
         state.rebuild_pools(network);
-        outside_subnets.into_iter().map(|address| deletion(name, address)).collect()
+        outside_subnets.into_iter().map(|address| deletion_record(name, address)).collect()
     }
 
     /// Sets this host's address blocks, by network. Other addresses are allocated only once these
@@ -281,7 +228,7 @@ impl Ipam {
     /// Deletes a network and all its leases.
     pub fn remove_network(&mut self, name: &str) -> Vec<Record> {
         let Some(state) = self.networks.remove(name) else { return Vec::new() };
-        state.leases.keys().map(|address| deletion(name, *address)).collect()
+        state.leases.keys().map(|address| deletion_record(name, *address)).collect()
     }
 
     /// Ends an address's quarantine early, for a caller that has its own IPAM.
@@ -309,7 +256,7 @@ impl Ipam {
             return Err(Error::NotForEndpoints { network: name(), address });
         }
         let net = pool.with_prefix(address);
-        match state.leases.get(&address).filter(|l| l.owner != owner && l.blocks(now)) {
+        match state.leases.get(&address).filter(|l| l.owner != owner && l.prevents_reuse(now)) {
             None => Ok((net, state.add_lease(network, address, owner))),
             Some(Lease { owner, rests_until: None }) => {
                 Err(Error::Taken { network: name(), address, owner: owner.clone() })
@@ -396,11 +343,11 @@ impl Ipam {
     pub fn expire(&mut self, now: Duration) -> Vec<Record> {
         let mut records = Vec::new();
         for (name, state) in &mut self.networks {
-            let expired = state.leases.iter().filter(|(_, lease)| !lease.blocks(now));
+            let expired = state.leases.iter().filter(|(_, lease)| !lease.prevents_reuse(now));
             let expired: Vec<IpAddr> = expired.map(|(address, _)| *address).collect();
             for address in expired {
                 Arc::make_mut(state).leases.remove(&address);
-                records.push(deletion(name, address));
+                records.push(deletion_record(name, address));
             }
         }
         records
@@ -483,6 +430,6 @@ impl Network {
     }
 }
 
-fn deletion(network: &str, address: IpAddr) -> Record {
+fn deletion_record(network: &str, address: IpAddr) -> Record {
     Record { network: network.to_owned(), address, lease: None }
 }

@@ -61,7 +61,7 @@ impl Pool {
         InUse { leases, remote }: InUse<'_>,
         now: Duration,
     ) -> bool {
-        let is_held = leases.get(&address).is_some_and(|lease| lease.blocks(now));
+        let is_held = leases.get(&address).is_some_and(|lease| lease.prevents_reuse(now));
         !is_held && !remote.contains_key(&address) && self.is_for_endpoints(address)
     }
 

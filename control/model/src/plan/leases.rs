@@ -31,7 +31,7 @@ impl Planner<'_> {
             let spec = model.networks.get(network).map(|network| &network.spec);
             let kept_addresses = self.addresses.entry(lease.owner.clone()).or_default();
             let is_yielded = ipam.is_yielded(network, address);
-            let is_kept = if let Some(name) = service::name_of_owner(&lease.owner) {
+            let is_kept = if let Some(name) = service::service_of_owner(&lease.owner) {
                 let service = services.get(name).filter(|service| service.network == network);
                 let service = service.filter(|service| !is_yielded || !service.is_allocated());
                 let keeps_vip = |(service, spec): (&&_, _)| {
@@ -71,7 +71,7 @@ impl Planner<'_> {
     /// Claims the explicit VIPs of a service of this host.
     pub(super) fn claim_vips(&mut self, spec: &config::Service) {
         for vip in spec.vips.iter().filter(|_| spec.host.is_none()) {
-            self.claim(&spec.network, *vip, &service::owner(&spec.name));
+            self.claim(&spec.network, *vip, &service::lease_owner(&spec.name));
         }
     }
 
@@ -101,7 +101,7 @@ impl Planner<'_> {
 
     pub(super) fn allocate_vips(&mut self, spec: &config::Service) {
         let Some(network) = self.next.model.networks.get(&spec.network) else { return };
-        let owner = service::owner(&spec.name);
+        let owner = service::lease_owner(&spec.name);
         let kept_addresses = self.addresses.get(&owner).map_or(&[][..], Vec::as_slice);
         for result in
             service::allocate(&mut self.next.ipam, spec, &network.spec, kept_addresses, self.now)
@@ -147,13 +147,13 @@ fn keeps_address(
 ) -> bool {
     let family = Family::of(address);
     let needs_address = port.is_given(family) && !has_family(kept_addresses.iter(), family);
-    let net = assignable(network, address).filter(|_| needs_address);
+    let net = assignable_address(network, address).filter(|_| needs_address);
     kept_addresses.extend(net);
     net.is_some() || is_explicit(port, address)
 }
 
 /// The address with its subnet's prefix length, if it may be allocated in the network.
-pub(super) fn assignable(network: &config::Network, address: IpAddr) -> Option<IpNet> {
+pub(super) fn assignable_address(network: &config::Network, address: IpAddr) -> Option<IpNet> {
     let subnet = network.subnet_of(address).filter(|subnet| subnet.is_host(address))?;
     let is_free = subnet.gateway != Some(address) && network.reservation(address).is_none();
     is_free.then(|| IpNet::new_assert(address, subnet.prefix.prefix_len()))

@@ -37,9 +37,13 @@ impl Planner<'_> {
         let candidates = || assigned_addresses(&link, old_underlay.map(|old| old.address));
         let link_address = candidates().find(is_peer_family);
         // Without peers, an address of either IP version is acceptable.
-        let any_family = || candidates().next().filter(|_| desired.peers.is_empty());
-        let placeholder = || link.addresses.iter().copied().find(is_peer_family);
-        let address = spec.address.or(link_address).or_else(any_family).or_else(placeholder);
+        let address_of_any_family = || candidates().next().filter(|_| desired.peers.is_empty());
+        let placeholder_address = || link.addresses.iter().copied().find(is_peer_family);
+        let address = spec
+            .address
+            .or(link_address)
+            .or_else(address_of_any_family)
+            .or_else(placeholder_address);
         let Some(address) = address else {
             let (device, family) = (device.clone(), if is_ipv4 { Family::V4 } else { Family::V6 });
             return self.errors.push(PlanError::NoUnderlayAddress { device, family });

@@ -43,12 +43,12 @@ pub(crate) fn ports(spec: &config::Service, allocations: &AllocatedPorts) -> Vec
     let port = |listener: &Listener| {
         let is_automatic = listener.published_ports().is_none();
         let port = is_automatic.then(|| allocations.get(&listener_key(spec, listener))).flatten();
-        port.map_or(*listener, |port| published_at(*listener, *port))
+        port.map_or(*listener, |port| with_published_port(*listener, *port))
     };
     spec.ports.iter().map(port).collect()
 }
 
-fn published_at(listener: Listener, port: u16) -> Listener {
+fn with_published_port(listener: Listener, port: u16) -> Listener {
     let published = listener.published.map(|published| Published { port: Some(port), ..published });
     Listener { published, ..listener }
 }
@@ -72,7 +72,7 @@ impl Planner<'_> {
         let (mut allocations, mut used_ports) = (AllocatedPorts::default(), HashSet::new());
         for (key, listener) in &auto_listeners {
             let Some(&port) = old_allocations.get(key) else { continue };
-            if let Some((_, service)) = claims.conflict(published_at(*listener, port)) {
+            if let Some((_, service)) = claims.conflict(with_published_port(*listener, port)) {
                 let (service, owner) = (service.to_owned(), key.0.clone());
                 self.errors.push(PlanError::Published { service, port, owner });
             }
@@ -91,7 +91,7 @@ impl Planner<'_> {
             let is_free = |&port: &u16| {
                 !used_ports.contains(&(protocol, port))
                     && !desired.occupied_ports.contains(&(protocol, port))
-                    && claims.conflict(published_at(on_all_addresses, port)).is_none()
+                    && claims.conflict(with_published_port(on_all_addresses, port)).is_none()
             };
             let Some(port) = candidates(&key).find(is_free) else {
                 self.errors.push(PlanError::NoPort { service: key.0 });

@@ -12,7 +12,7 @@ use std::time::Duration;
 use config::service::BackendTarget;
 use ipnet::IpNet;
 
-use super::leases::assignable;
+use super::leases::assignable_address;
 use super::planner::Planner;
 use super::published;
 use crate::ipam::{self, Ipam};
@@ -80,7 +80,7 @@ impl Inventory {
         let results = allocate(&mut self.ipam.clone(), service, &network.spec, &[], now);
         let address = |result: Result<(IpNet, _), _>| result.map(|(net, _)| net.addr());
         let results: Result<_, _> = results.into_iter().map(address).collect();
-        results.map_err(|source| PlanError::address(&owner(&service.name), source))
+        results.map_err(|source| PlanError::address(&lease_owner(&service.name), source))
     }
 
     /// Plans the health changes that `is_failing` reports for these services' backends; `None` if
@@ -92,8 +92,8 @@ impl Inventory {
     ) -> Option<Plan> {
         self.change_status(services, |service| {
             for (backend, status) in service.spec.backends.iter().zip(&mut service.standings) {
-                let verdict = is_failing(&service.spec.name, &backend.place);
-                status.is_failing = verdict.unwrap_or(status.is_failing);
+                let health_result = is_failing(&service.spec.name, &backend.place);
+                status.is_failing = health_result.unwrap_or(status.is_failing);
             }
         })
     }
@@ -150,7 +150,7 @@ impl Planner<'_> {
     ) -> Option<Arc<Service>> {
         let network = self.next.model.networks.get(&spec.network)?;
         let spec = &self.next.model.with_selected_backends(network.id, spec);
-        let nets = self.addresses.remove(&owner(&spec.name)).unwrap_or_default();
+        let nets = self.addresses.remove(&lease_owner(&spec.name)).unwrap_or_default();
         let vips = match spec.host {
             Some(_) => spec.vips.clone(),
             None => sort_addresses(spec, &network.spec, nets),
@@ -169,12 +169,12 @@ impl Planner<'_> {
 }
 
 /// A service's name as a lease owner. No endpoint can have such a name.
-pub(crate) fn owner(name: &str) -> String {
+pub(crate) fn lease_owner(name: &str) -> String {
     format!("{OWNER_PREFIX}{name}")
 }
 
 /// The name of the service that owns a lease, if the owner is a service.
-pub(crate) fn name_of_owner(owner: &str) -> Option<&str> {
+pub(crate) fn service_of_owner(owner: &str) -> Option<&str> {
     owner.strip_prefix(OWNER_PREFIX)
 }
 
@@ -192,7 +192,7 @@ pub(crate) fn keeps_address(
         return service.host.is_none() && service.vips.contains(&address);
     }
     let lacks_vip = network.subnet_of(address).is_some_and(|subnet| needs_vip(subnet, kept));
-    let net = assignable(network, address).filter(|_| lacks_vip);
+    let net = assignable_address(network, address).filter(|_| lacks_vip);
     kept.extend(net);
     net.is_some()
 }
@@ -211,7 +211,7 @@ pub(crate) fn allocate(
 ) -> Vec<Result<(IpNet, ipam::Record), ipam::Error>> {
     let subnets =
         network.subnets.iter().filter(|net| service.is_allocated() && needs_vip(net, kept));
-    let owner = owner(&service.name);
+    let owner = lease_owner(&service.name);
     subnets.map(|subnet| ipam.allocate_in(&network.name, subnet.prefix, &owner, now)).collect()
 }
 

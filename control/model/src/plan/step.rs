@@ -312,7 +312,7 @@ impl Planner<'_> {
 
     /// Releases the VIPs that the service's `next` version does not keep.
     fn release_vips(&mut self, service: &Service, next: Option<&Arc<config::Service>>) {
-        let (name, owner) = (&service.spec.network, service::owner(&service.spec.name));
+        let (name, owner) = (&service.spec.network, service::lease_owner(&service.spec.name));
         let next = next.filter(|spec| spec.network == *name).zip(self.old.networks.get(name));
         for vip in BTreeSet::from_iter(service.vips.iter().copied()) {
             let kept = self.addresses.entry(owner.clone()).or_default();

@@ -10,31 +10,31 @@ const RESERVE_BYTES: u64 = 1 << 20;
 /// A file of zeroes beside the state file. Errors are ignored, because only removals on a full disk
 /// need it.
 #[derive(Debug, Default)]
-pub(super) struct Reserve {
+pub(super) struct ReservedSpace {
     /// `None` if the state is not in a file.
     path: Option<PathBuf>,
-    is_full: bool,
+    is_allocated: bool,
 }
 
-impl Reserve {
+impl ReservedSpace {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path: Some(path), is_full: false }
+        Self { path: Some(path), is_allocated: false }
     }
 
     /// Grows the file to its full size, as far as the disk allows.
     pub(super) fn fill(&mut self) {
-        let Some(path) = self.path.as_ref().filter(|_| !self.is_full) else { return };
+        let Some(path) = self.path.as_ref().filter(|_| !self.is_allocated) else { return };
         let append = || {
             let mut file = OpenOptions::new().create(true).append(true).open(path)?;
             let missing_bytes = RESERVE_BYTES.saturating_sub(file.metadata()?.len());
             io::copy(&mut io::repeat(0).take(missing_bytes), &mut file)
         };
-        self.is_full = append().is_ok();
+        self.is_allocated = append().is_ok();
     }
 
     /// Frees the space. Returns whether there was a file to remove.
     pub(super) fn release(&mut self) -> bool {
-        self.is_full = false;
+        self.is_allocated = false;
         self.path.as_ref().is_some_and(|path| fs::remove_file(path).is_ok())
     }
 }

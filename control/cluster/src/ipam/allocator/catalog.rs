@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::limits::{MAX_PUBLISHED_PORTS, MAX_SETTINGS_BYTES, MAX_TOTAL_SETTINGS_BYTES};
-use super::{AllocError, Allocations, Publisher, RESERVED_OWNER, port_key};
+use super::{AllocError, Allocations, PortOwner, RESERVED_OWNER, port_key};
 use crate::ipam::catalog::ServiceDefinition;
 
 impl Allocations {
@@ -23,7 +23,7 @@ impl Allocations {
         }
         let Some(ServiceDefinition { name, network, ports, .. }) = new else { return Ok(()) };
         let (service, network) = (name.clone(), network.clone());
-        let holder = Publisher { host: RESERVED_OWNER, service, network };
+        let holder = PortOwner { host: RESERVED_OWNER, service, network };
         for &(protocol, port) in ports {
             self.publish(protocol, Some(port), holder.clone(), now)?;
         }
@@ -49,7 +49,9 @@ impl Allocations {
         let mut count = self.ports.count();
         for &(protocol, port) in &new.ports {
             match self.ports.holder(port_key(protocol, port)) {
-                Some(holder) if holder.service != new.name => return Err(holder.conflict(port)),
+                Some(holder) if holder.service != new.name => {
+                    return Err(holder.port_taken_error(port));
+                }
                 Some(_) => {}
                 None => count += 1,
             }

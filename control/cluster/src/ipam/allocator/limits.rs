@@ -25,11 +25,11 @@ const MAX_NETWORKS_PER_HOST: usize = 2 * MAX_NETWORKS;
 impl AllocRequest {
     /// Whether the operation is small and well-formed enough for a Raft log entry, even if it is then refused.
     pub fn is_bounded(&self) -> bool {
-        let reserved = |subnet: &SubnetRequest| match subnet {
+        let reserved_count = |subnet: &SubnetRequest| match subnet {
             SubnetRequest::Given { kept, .. } => kept.len(),
             SubnetRequest::V4 | SubnetRequest::V6 => 0,
         };
-        if let Some(change) = CatalogChange::of(self) {
+        if let Some(change) = CatalogChange::from_request(self) {
             return change.is_bounded();
         }
         match self {
@@ -39,7 +39,7 @@ impl AllocRequest {
                 let subnets = subnets.as_deref().unwrap_or_default();
                 is_name(name)
                     && subnets.len() <= MAX_SUBNETS
-                    && subnets.iter().map(reserved).sum::<usize>() <= MAX_RESERVED
+                    && subnets.iter().map(reserved_count).sum::<usize>() <= MAX_RESERVED
                     && settings.len() <= MAX_SETTINGS_BYTES
                     && settings.bytes().all(|byte| byte >= b' ')
             }
@@ -60,7 +60,7 @@ impl AllocRequest {
 
 impl Allocations {
     /// Whether the cluster's limits allow what this operation would add.
-    pub(super) fn has_room_for(&mut self, op: &AllocRequest, now: Duration) -> bool {
+    pub(super) fn is_within_limits(&mut self, op: &AllocRequest, now: Duration) -> bool {
         match op {
             AllocRequest::CreateNetwork { settings, .. } => {
                 self.networks.len() < MAX_NETWORKS
@@ -107,22 +107,26 @@ mod tests {
     }
 
     /// Repeats an operation until it exceeds a limit, and returns how many succeeded.
-    fn fill(allocations: &mut Allocations, op: impl Fn(u32) -> AllocRequest) -> usize {
-        let refusal = |number| Some((number, apply(allocations, op(number), 0).err()?));
-        let (granted_count, refusal) = (0..1 << 20).find_map(refusal).expect("a limit is reached");
-        assert_eq!(refusal, AllocError::TooMuch);
+    fn repeat_until_refused(
+        allocations: &mut Allocations,
+        op: impl Fn(u32) -> AllocRequest,
+    ) -> usize {
+        let error_at = |number| Some((number, apply(allocations, op(number), 0).err()?));
+        let (granted_count, first_error) =
+            (0..1 << 20).find_map(error_at).expect("a limit is reached");
+        assert_eq!(first_error, AllocError::TooMuch);
         granted_count as usize
     }
 
     #[test]
-    fn view_at_the_allocation_limits_fits_an_rpc_response() {
+    fn cluster_state_with_maximum_allocations_fits_an_rpc_response() {
         let mut allocations = Allocations::default();
         let name = |number| format!("{number:063}");
         let settings = "\"".repeat(MAX_SETTINGS_BYTES);
         let create = |number| create_network_in(&name(number), "fd00::/64", settings.clone());
-        let networks = fill(&mut allocations, create);
+        let networks = repeat_until_refused(&mut allocations, create);
         assert_eq!(networks, MAX_TOTAL_SETTINGS_BYTES / MAX_SETTINGS_BYTES);
-        let ports = fill(&mut allocations, |number| {
+        let ports = repeat_until_refused(&mut allocations, |number| {
             let [_, protocol, high, low] = number.to_be_bytes();
             let port = Some(u16::from_be_bytes([high, low]));
             AllocRequest::Publish { protocol, port, service: name(number), network: name(number) }
@@ -135,12 +139,16 @@ mod tests {
     }
 
     #[test]
-    fn blocks_count_against_the_limit_until_their_quarantine_ends() {
+    fn released_address_blocks_count_against_the_limit_until_their_quarantine_ends() {
         let mut allocations = Allocations::default();
         apply(&mut allocations, create_network_in("web", "fd00::/64", String::new()), 0).unwrap();
         let ip = |number| address((0xfd << 120) + 2 + u128::from(number));
         let claim = |number| AllocRequest::Claim { network: "web".to_owned(), address: ip(number) };
-        assert_eq!(fill(&mut allocations, claim), MAX_BLOCKS - 2, "two are reserved");
+        assert_eq!(
+            repeat_until_refused(&mut allocations, claim),
+            MAX_BLOCKS - 2,
+            "two are reserved"
+        );
         let release = AllocRequest::Return { network: "web".to_owned(), first: ip(67) };
         apply(&mut allocations, release, 0).unwrap();
         assert_eq!(apply(&mut allocations, claim(u32::MAX), 59), Err(AllocError::TooMuch));

@@ -149,97 +149,54 @@ pub struct NetworkDefinition {
 
 /// Why the managers refused an allocation.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum AllocError {
-    /// A network with this name exists.
     #[error("network `{0}` already exists in the cluster")]
     Exists(String),
-    /// No network has this name.
     #[error("the cluster has no network `{0}`")]
     NoNetwork(String),
-    /// Hosts still hold addresses in the network.
-    #[error("network `{network}` still has endpoints or services on these hosts: {}", list(hosts))]
-    InUse {
-        /// The network's name.
-        network: String,
-        /// The hosts.
-        hosts: Vec<HostId>,
-    },
-    /// Another network has the VNI, or it is in quarantine.
+    #[error(
+        "network `{network}` still has endpoints or services on these hosts: {}",
+        join_host_ids(hosts)
+    )]
+    InUse { network: String, hosts: Vec<HostId> },
     #[error("VNI {vni} is in use by network `{network}`, or was recently released by it")]
-    VniTaken {
-        /// The requested VNI.
-        vni: u32,
-        /// The network's name.
-        network: String,
-    },
-    /// No VNI is free, or the requested one is out of range.
+    VniTaken { vni: u32, network: String },
     #[error("no VNI is available: the requested one is out of range, or all are in use")]
     NoVni,
-    /// All subnets of the pools are taken.
     #[error(
         "no subnet is left in the cluster's pools ({0}): specify a subnet for the network, or add \
          a pool"
     )]
     NoSubnet(String),
-    /// The network has no subnet of this IP version, or none that an address is in.
     #[error("the network `{network}` has no subnet for {wanted}")]
     OutsideSubnets {
-        /// The network's name.
         network: String,
-        /// An address, or an IP version.
+        /// The requested address or IP version.
         wanted: String,
     },
-    /// All addresses are taken.
     #[error(
         "no address is left in {subnet} of the network `{network}`: {taken} of {all} are allocated \
          or were recently released"
     )]
-    NoAddress {
-        /// The network's name.
-        network: String,
-        /// The subnet, or the range in it.
-        subnet: String,
-        /// The number of allocated or quarantined addresses.
-        taken: u128,
-        /// The total number of addresses.
-        all: u128,
-    },
-    /// Another host holds the address, or it is in quarantine.
-    #[error("{address} in the network `{network}` is {}, or was until recently", owner(*host))]
-    Taken {
-        /// The network's name.
-        network: String,
-        /// The address.
-        address: IpAddr,
-        /// The host.
-        host: HostId,
-    },
-    /// Another service has the port.
+    NoAddress { network: String, subnet: String, taken: u128, all: u128 },
+    #[error("{address} in the network `{network}` is {}, or was until recently", describe_owner(*host))]
+    Taken { network: String, address: IpAddr, host: HostId },
     #[error("port {port} is already published for the service `{service}` of host {host}")]
-    PortTaken {
-        /// The port.
-        port: u16,
-        /// The service's name.
-        service: String,
-        /// The host that has published it.
-        host: HostId,
-    },
-    /// All ports of the dynamic range are taken.
+    PortTaken { port: u16, service: String, host: HostId },
     #[error("no port from {} to {} is free for publishing", DYNAMIC_PORTS.0, DYNAMIC_PORTS.1)]
     NoPort,
-    /// The operation exceeds a limit on the replicated state.
     #[error(
         "a cluster has at most {MAX_NETWORKS} networks, each with {MAX_SUBNETS} subnets, \
          {MAX_RESERVED} reserved addresses and {MAX_SETTINGS_BYTES} bytes of settings ({MAX_TOTAL_SETTINGS_BYTES} in \
          total), {MAX_BLOCKS} address blocks, and {MAX_PUBLISHED_PORTS} published ports"
     )]
     TooMuch,
-    /// The host does not hold what it releases.
     #[error("the address block or port to be released is not allocated to this host")]
     NotHeld,
 }
 
-fn owner(host: HostId) -> String {
+fn describe_owner(host: HostId) -> String {
     if host == RESERVED_OWNER {
         "the gateway or a reserved address".to_owned()
     } else {
@@ -247,6 +204,6 @@ fn owner(host: HostId) -> String {
     }
 }
 
-fn list(hosts: &[HostId]) -> String {
+fn join_host_ids(hosts: &[HostId]) -> String {
     hosts.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

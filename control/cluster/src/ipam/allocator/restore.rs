@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::{Allocations, Network, NetworkDefinition, Publisher, Subnet, number, port_key};
+use super::{Allocations, Network, NetworkDefinition, PortOwner, Subnet, port_key, to_number};
 use crate::HostId;
 use crate::ipam::grants::{AddressBlock, HeldGrants, PortGrant};
 
@@ -21,7 +21,10 @@ impl Allocations {
             };
             let subnets = match old_networks.remove(name).filter(is_same) {
                 Some(old) => old.subnets,
-                None => subnets.iter().map(|prefix| subnet(*prefix, settings, now)).collect(),
+                None => subnets
+                    .iter()
+                    .map(|prefix| subnet_from_settings(*prefix, settings, now))
+                    .collect(),
             };
             self.vnis.reassign(((*vni).into(), (*vni).into()), name.clone());
             let network = Network { vni: *vni, subnets, settings: settings.clone() };
@@ -37,25 +40,25 @@ impl Allocations {
             let has_block =
                 |prefix: IpNet| first <= last && prefix.contains(first) && prefix.contains(last);
             if let Some(subnet) = subnets.iter_mut().find(|subnet| has_block(subnet.prefix)) {
-                subnet.blocks.reassign((number(*first), number(*last)), host);
+                subnet.blocks.reassign((to_number(*first), to_number(*last)), host);
             }
         }
         for PortGrant { protocol, port, service, network } in grants.ports.iter().cloned() {
             let key = port_key(protocol, port);
-            self.ports.reassign((key, key), Publisher { host, service, network });
+            self.ports.reassign((key, key), PortOwner { host, service, network });
         }
     }
 }
 
 /// A subnet with the range, gateway and reserved addresses that its network's settings give it.
-fn subnet(prefix: IpNet, settings: &str, now: Duration) -> Subnet {
+fn subnet_from_settings(prefix: IpNet, settings: &str, now: Duration) -> Subnet {
     let spec = serde_json::from_str(settings).ok();
     let spec = spec.and_then(|spec| config::Network::from_json(spec).ok());
-    let configured = spec.as_ref().and_then(|spec| {
+    let configured_subnet = spec.as_ref().and_then(|spec| {
         let subnet = spec.subnets.iter().find(|subnet| subnet.prefix == prefix)?;
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
         let excluded = reserved.filter(|address| prefix.contains(address)).chain(subnet.gateway);
         Some(Subnet::new(prefix, Some(subnet.range), &excluded.collect::<Vec<_>>(), now))
     });
-    configured.unwrap_or_else(|| Subnet::new(prefix, None, &[], now))
+    configured_subnet.unwrap_or_else(|| Subnet::new(prefix, None, &[], now))
 }

@@ -8,14 +8,14 @@ use crate::testing::{self, subnet};
 const NOW: Duration = Duration::from_secs(1_000);
 const UNDERLAY: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 1, 12))];
 
-fn apply_at(ipam: &mut Allocations, host: u64, op: AllocRequest, now: Duration) -> Outcome {
+fn apply_at(ipam: &mut Allocations, host: u64, op: AllocRequest, now: Duration) -> AllocResult {
     let old_networks = ipam.networks.clone();
     let result = ipam.apply(HostId(host), op, &UNDERLAY, now);
     assert!(result.is_ok() || ipam.networks.keys().eq(old_networks.keys()));
     result
 }
 
-fn apply(ipam: &mut Allocations, host: u64, op: AllocRequest) -> Outcome {
+fn apply(ipam: &mut Allocations, host: u64, op: AllocRequest) -> AllocResult {
     apply_at(ipam, host, op, NOW)
 }
 
@@ -35,7 +35,7 @@ fn block(grant: Grant) -> (IpAddr, IpAddr) {
     (first, last)
 }
 
-fn lease(ipam: &mut Allocations, host: u64, now: Duration) -> Outcome {
+fn lease(ipam: &mut Allocations, host: u64, now: Duration) -> AllocResult {
     apply_at(ipam, host, AllocRequest::Lease { network: "web".to_owned(), v6: false }, now)
 }
 
@@ -85,12 +85,12 @@ fn pools_are_used_up_to_their_last_subnet() {
 }
 
 #[test]
-fn blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
+fn address_blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
     let mut ipam = Allocations::default();
     network(&mut ipam, "web", vec![subnet("10.0.9.0/24")]);
     let error = (1..=7).cycle().find_map(|host| lease(&mut ipam, host, NOW).err()).unwrap();
     let blocks = (1..=7).flat_map(|host| ipam.held_by(HostId(host))).map(block);
-    let held_count: u128 = blocks.map(|(first, last)| number(last) - number(first) + 1).sum();
+    let held_count: u128 = blocks.map(|(first, last)| to_number(last) - to_number(first) + 1).sum();
     assert_eq!(held_count, 253, "all but the network, gateway and broadcast addresses");
     assert_eq!(
         error.to_string(),

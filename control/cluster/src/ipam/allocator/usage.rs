@@ -4,7 +4,7 @@ use config::service::protocol_name;
 use dataplane::wire::protocol::{SCTP, TCP, UDP};
 use serde::{Deserialize, Serialize};
 
-use super::{Allocations, DYNAMIC_PORTS, FIRST_VNI, LAST_VNI, Pool, port_key, range};
+use super::{Allocations, DYNAMIC_PORTS, FIRST_VNI, LAST_VNI, Pool, port_key, prefix_range};
 
 /// The utilization of one cluster-wide resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -30,7 +30,7 @@ impl Allocations {
         });
         let networks = self.networks.iter().flat_map(|(name, network)| {
             network.subnets.iter().map(move |subnet| {
-                let (first, last) = range(&subnet.prefix);
+                let (first, last) = prefix_range(&subnet.prefix);
                 let resource = format!("addresses of `{name}` in {}", subnet.prefix);
                 let capacity = (last - first).saturating_add(1);
                 usage(resource, subnet.blocks.taken((first, last)), capacity)

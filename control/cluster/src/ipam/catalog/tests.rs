@@ -77,7 +77,7 @@ fn a_service_and_its_port_outlive_the_host_that_created_them() {
 }
 
 #[test]
-fn a_recovery_keeps_the_services_that_changed_after_the_backup() {
+fn restoring_a_backup_keeps_the_services_that_changed_after_it() {
     let mut cluster = Cluster::new();
     cluster.allocate(MANAGER, put("old", &[8080, 8081], None)).unwrap();
     let backup = cluster.state.clone();
@@ -98,7 +98,7 @@ fn a_recovery_keeps_the_services_that_changed_after_the_backup() {
 }
 
 #[test]
-fn a_refused_change_has_no_effect() {
+fn a_refused_service_change_leaves_the_state_unchanged() {
     let mut cluster = Cluster::new();
     cluster.allocate(WORKER, publish(Some(9090), "other", "web")).unwrap();
     cluster.allocate(MANAGER, put("front", &[8080], None)).unwrap();
@@ -114,7 +114,7 @@ fn a_refused_change_has_no_effect() {
 }
 
 #[test]
-fn only_a_manager_binds_a_member_to_a_node() {
+fn only_a_manager_may_associate_a_cluster_member_with_a_docker_swarm_node() {
     let mut cluster = Cluster::new();
     let node = SwarmObject::new("swarm".to_owned(), "node".to_owned());
     let bind = |host| CatalogChange::BindNode { host, node: node.clone() }.to_request();
@@ -127,12 +127,12 @@ fn only_a_manager_binds_a_member_to_a_node() {
 }
 
 #[test]
-fn catalog_change_requires_protocol_version_2() {
+fn cluster_wide_services_require_protocol_version_2() {
     assert_eq!(required_version(&testing::serve(WORKER, 1, put("a", &[], None))), 2);
 }
 
 #[test]
-fn the_catalog_fits_into_its_share_of_a_view() {
+fn service_definitions_beyond_the_total_size_limit_are_refused() {
     let mut cluster = Cluster::new();
     let put = |number: usize| {
         let (name, network, body) = (format!("s{number}"), "web".to_owned(), "\"".repeat(100_000));

@@ -12,7 +12,7 @@ use super::LocalNode;
 use crate::epoch::Epoch;
 use crate::node::maintenance::MaintenanceError;
 use crate::node::rollback::{self, newest_revision};
-use crate::node::status::{Prober, Status, StatusRequest};
+use crate::node::status::{MemberRpc, Status, StatusRequest};
 use crate::node::thread::Error;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::{self, FILE_NAME, Manager, SNAPSHOT_INTERVAL};
@@ -54,7 +54,7 @@ impl LocalNode {
 
     /// Adopts the epoch of another host's recovery. A manager of the old epoch becomes a worker.
     pub(super) async fn reconcile_epoch(&mut self) {
-        let (epoch, host) = (self.prober.trust.epoch(), self.host_id());
+        let (epoch, host) = (self.member_rpc.trust.epoch(), self.host_id());
         if epoch > self.credentials.epoch {
             tracing::warn!(
                 epoch = epoch.0,
@@ -72,7 +72,7 @@ impl LocalNode {
             }
             self.update_managers();
             self.restart_view_polling();
-            self.review_grants();
+            self.resync_grants();
         }
         if let Some(manager) = self.handler.local.announced_manager.take()
             && self.credentials.view.revision < epoch.first_index()
@@ -97,22 +97,26 @@ impl LocalNode {
     pub(super) async fn start_raft(&mut self) -> Result<Manager, Error> {
         let host = self.host_id();
         let log = self.open_log().await?;
-        let (prober, addresses) = (self.prober.clone(), Rc::clone(&self.handler.addresses));
+        let (member_rpc, addresses) = (self.member_rpc.clone(), Rc::clone(&self.handler.addresses));
         let connect = move |to, node: &BasicNode| {
-            let target = node.addr.parse().ok().zip(prober.tls_for(Some(to)).ok());
+            let target = node.addr.parse().ok().zip(member_rpc.tls_for(Some(to)).ok());
             let client = target.map(|(address, tls)| RpcClient::new(address, tls));
             RpcLink { to, addresses: Rc::clone(&addresses), client }
         };
         let manager = Manager::start(host, log, connect.clone(), SNAPSHOT_INTERVAL).await?;
         // A recovery writes the Raft log before the credentials, so after a crash the log may have the newer epoch.
         self.credentials.epoch = self.credentials.epoch.max(manager.machine.state().roster.epoch);
-        self.prober.trust.note_epoch(self.credentials.epoch);
+        self.member_rpc.trust.note_epoch(self.credentials.epoch);
         self.handler.set_manager(manager.clone(), self.credentials.epoch);
         self.tasks.raft.spawn_local(manager.clone().run_timers(connect));
         self.tasks.raft.spawn_local(manager.clone().reconcile_voters());
         self.tasks.raft.spawn_local(manager.clone().rotate_gossip_keys_when_due());
         if self.credentials.epoch > Epoch::default() {
-            self.tasks.raft.spawn_local(announce(manager.clone(), self.prober.clone(), host));
+            self.tasks.raft.spawn_local(announce_epoch(
+                manager.clone(),
+                self.member_rpc.clone(),
+                host,
+            ));
         }
         Ok(manager)
     }
@@ -132,7 +136,7 @@ impl LocalNode {
         }
         let log = Manager::open_log(&self.resources.directory, is_voter)?;
         if log.is_sole_voter(host) {
-            let revision = newest_revision(&self.prober, self.other_addresses()).await;
+            let revision = newest_revision(&self.member_rpc, self.other_addresses()).await;
             let revision = revision.max(self.credentials.view.revision);
             if revision > log.last_index() {
                 return Err(self.note_rollback(revision));
@@ -144,7 +148,7 @@ impl LocalNode {
     /// Records that the Raft log was rolled back, so that Raft does not start even after a restart at which no member is reachable.
     fn note_rollback(&mut self, revision: u64) -> Error {
         self.is_dirty |= self.credentials.lost_revision.replace(revision) != Some(revision);
-        RpcError::Refused(rollback::EXPLANATION.to_owned()).into()
+        RpcError::Refused(rollback::ROLLBACK_MESSAGE.to_owned()).into()
     }
 
     pub(super) async fn delete_raft_log(&mut self) {
@@ -159,26 +163,28 @@ impl LocalNode {
             // An error means that Raft has ended already.
             let _ = manager.raft.shutdown().await;
             // Pending long polls still refer to the Raft log, and keep its file locked until they are closed.
-            self.handler.revocation.notify_waiters();
+            self.handler.disconnect_all.notify_waiters();
         }
     }
 }
 
 /// Contacts each member until it has a view of this manager's epoch. The member may be following a
 /// stale manager, be one itself, or not know this host's address.
-async fn announce(manager: Manager, prober: Prober, id: HostId) {
-    let mut followers = BTreeSet::from([id]);
+async fn announce_epoch(manager: Manager, member_rpc: MemberRpc, id: HostId) {
+    let mut hosts_in_new_epoch = BTreeSet::from([id]);
     loop {
         let (first_index, manager, peers) = {
             let roster = &manager.machine.state().roster;
-            followers.retain(|host| *host == id || roster.members().contains_key(host));
-            let peers: Vec<_> =
-                addresses(roster.members()).filter(|(host, _)| !followers.contains(host)).collect();
+            hosts_in_new_epoch.retain(|host| *host == id || roster.members().contains_key(host));
+            let peers: Vec<_> = addresses(roster.members())
+                .filter(|(host, _)| !hosts_in_new_epoch.contains(host))
+                .collect();
             (roster.epoch.first_index(), roster.members().get(&id).map(|m| m.address), peers)
         };
         let request = StatusRequest { manager, ..StatusRequest::default() };
-        let statuses = prober.call_all::<Status>(peers, STATUS_PATH, request).await.into_iter();
-        followers.extend(statuses.filter(|(_, peer)| peer.revision >= first_index).map(|(h, _)| h));
+        let statuses = member_rpc.call_all::<Status>(peers, STATUS_PATH, request).await.into_iter();
+        hosts_in_new_epoch
+            .extend(statuses.filter(|(_, peer)| peer.revision >= first_index).map(|(h, _)| h));
         sleep(ANNOUNCE_INTERVAL).await;
     }
 }

@@ -31,22 +31,24 @@ impl LocalNode {
             let state = manager.machine.state();
             state.roster.authority().is_some_and(|ca| ca.certificate != current.authority)
         });
-        let is_rotated = has_other_authority || self.prober.trust.has_seen_other_authority();
-        let is_paused = self.clock_skew_seen_at.is_some_and(|t| t.elapsed() < WRONG_CLOCK_INTERVAL);
+        let is_rotated = has_other_authority || self.member_rpc.trust.has_seen_other_authority();
+        let is_renewal_paused =
+            self.clock_skew_seen_at.is_some_and(|t| t.elapsed() < WRONG_CLOCK_INTERVAL);
         let is_raft_member = self.credentials.view.keeping.contains(&current.host);
         let has_other_role = match current.role {
             Role::Worker => self.is_manager(),
             Role::Manager => !self.is_manager() && !is_raft_member,
         };
         let is_outdated = has_other_role || current.epoch() < self.credentials.epoch;
-        if !(is_rotated || is_outdated || self.is_renewal_due() && !is_paused) {
+        if !(is_rotated || is_outdated || self.is_renewal_due() && !is_renewal_paused) {
             return Ok(());
         }
-        let presented = self_signed_certificate(&self.resources.identity);
-        let issued = issuer.and_then(|manager| manager.issue(presented, current.host).ok());
+        let identity_cert = self_signed_certificate(&self.resources.identity);
+        let self_issued =
+            issuer.and_then(|manager| manager.issue(identity_cert, current.host).ok());
         // A manager that is catching up may have an old role or CA in its state.
-        let renewed =
-            issued.filter(|new| new.role == Role::Manager && new.authority == current.authority);
+        let renewed = self_issued
+            .filter(|new| new.role == Role::Manager && new.authority == current.authority);
         if let Some(admission) = renewed.filter(|_| is_outdated || self.is_renewal_due()) {
             return self.install_certificate(admission);
         }
@@ -69,8 +71,8 @@ impl LocalNode {
     /// Presents a new certificate from now on, and trusts only its CA.
     pub(crate) fn install_certificate(&mut self, admission: Admission) -> Result<(), Error> {
         self.replica.set_signer(signer(&admission, &self.resources.identity)?);
-        self.prober.tls.show(certified(&admission, &self.resources.identity)?);
-        let is_rotated = self.prober.trust.set_authority(der(&admission.authority)?);
+        self.member_rpc.tls.show(certified_key(&admission, &self.resources.identity)?);
+        let is_rotated = self.member_rpc.trust.set_authority(der(&admission.authority)?);
         (self.credentials.issued_at, self.credentials.admission) = (admission.issued(), admission);
         self.is_dirty = true;
         self.clock_skew_seen_at = self.is_renewal_due().then(Instant::now);
@@ -85,9 +87,9 @@ impl LocalNode {
         if !is_rotated {
             return Ok(());
         }
-        tracing::info!(authority = %self.prober.trust.authority(), "switched to the new cluster CA");
+        tracing::info!(authority = %self.member_rpc.trust.authority(), "switched to the new cluster CA");
         // Closes the connections that the old CA may have authenticated. Clients learn of the new CA when they reconnect.
-        self.handler.revocation.notify_waiters();
+        self.handler.disconnect_all.notify_waiters();
         self.restart_view_polling();
         self.sync_tasks.clear();
         self.update_sync_tasks()
@@ -106,7 +108,10 @@ pub(crate) fn self_signed_certificate(identity: &Identity) -> &CertificateDer<'s
 }
 
 /// This host's TLS certificate chain: its cluster certificate, the CA's certificate and its self-signed identity certificate.
-pub(crate) fn certified(admission: &Admission, identity: &Identity) -> Result<CertifiedKey, Error> {
+pub(crate) fn certified_key(
+    admission: &Admission,
+    identity: &Identity,
+) -> Result<CertifiedKey, Error> {
     let self_signed = self_signed_certificate(identity).clone();
     let chain = vec![der(&admission.certificate)?, der(&admission.authority)?, self_signed];
     let certified = CertifiedKey::new(chain, Arc::clone(&identity.certified.key));

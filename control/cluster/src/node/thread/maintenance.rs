@@ -10,7 +10,7 @@ use crate::node::admin_client::AdminClient;
 use crate::node::duplicate;
 use crate::node::health::Health;
 use crate::node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
-use crate::node::recovery::StagedEpoch;
+use crate::node::recovery::StagedRecovery;
 
 type ResultReceiver<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
 
@@ -23,7 +23,7 @@ impl Thread {
                 event_loop.admin_tasks.spawn_local(async { _ = reply_to.send(health.await) });
             }
             None => {
-                let problem = event_loop.clone_of.map(duplicate::explanation);
+                let problem = event_loop.original_address.map(duplicate::clone_error_message);
                 let _ = reply_to.send(Health { problem, ..Health::default() });
             }
         })
@@ -31,13 +31,15 @@ impl Thread {
 
     /// Gets the replicated state from the leader. This host must be a manager.
     pub fn backup(&self) -> ResultReceiver<Backup> {
-        self.queue(async |event_loop, reply_to| event_loop.delegate(reply_to, AdminClient::backup))
+        self.queue(async |event_loop, reply_to| {
+            event_loop.spawn_admin_task(reply_to, AdminClient::backup)
+        })
     }
 
     /// Replaces the cluster's CA and join tokens. This host must be a manager.
     pub fn rotate_ca(&self) -> ResultReceiver<Rotated> {
         self.queue(async |event_loop, reply_to| {
-            event_loop.delegate(reply_to, AdminClient::rotate_authority)
+            event_loop.spawn_admin_task(reply_to, AdminClient::rotate_authority)
         })
     }
 
@@ -69,7 +71,8 @@ impl EventLoop {
         };
         self.clear_stale_grants()?;
         let previous = self.member.as_ref();
-        let staged = StagedEpoch::prepare(state, info.clone(), previous, &self.resources).await?;
+        let staged =
+            StagedRecovery::prepare(state, info.clone(), previous, &self.resources).await?;
         // Unreachable members are marked dead here, because a new failure detector never declares a host dead that it has not heard from.
         for host in staged.unreachable.keys() {
             self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));

@@ -17,7 +17,7 @@ use super::*;
 use crate::HostId;
 use crate::ipam::allocator::AllocError;
 use crate::ipam::catalog::{CatalogEntry, SwarmObject};
-use crate::node::status::Prober;
+use crate::node::status::MemberRpc;
 use crate::records::{EndpointRecord, Item};
 use crate::testing::{create_network as create, publish, run_local};
 
@@ -154,9 +154,9 @@ fn call_as_member<T: DeserializeOwned>(
     body: &impl Serialize,
 ) -> Result<T, RpcError> {
     let credentials = NodeCredentials::load(directory).unwrap().unwrap();
-    let prober = credentials.prober(&Identity::open(directory).unwrap()).unwrap();
-    let prober = Prober { timeout: TEST_TIMEOUT, ..prober };
-    run_local(prober.call(None, manager, path, body))
+    let member_rpc = credentials.member_rpc(&Identity::open(directory).unwrap()).unwrap();
+    let member_rpc = MemberRpc { timeout: TEST_TIMEOUT, ..member_rpc };
+    run_local(member_rpc.call(None, manager, path, body))
 }
 
 fn has_members(numbers: &[u8]) -> impl Fn(&View) -> bool {
@@ -217,8 +217,8 @@ fn join_requires_a_current_token_of_this_cluster() {
     other.init(3);
     assert_fails_with(joiner.join(2, other.token(Role::Worker), &first), "certificate");
     let old_token = first.token(Role::Worker);
-    let guessed = Token { secret: other.token(Role::Worker).secret, ..old_token.clone() };
-    assert_fails_with(joiner.join(2, guessed, &first), "invalid join token");
+    let guessed_token = Token { secret: other.token(Role::Worker).secret, ..old_token.clone() };
+    assert_fails_with(joiner.join(2, guessed_token, &first), "invalid join token");
     first.execute(AdminCommand::Token(Role::Worker, true)).unwrap();
     assert_fails_with(joiner.join(2, old_token, &first), "invalid join token");
     joiner.join(2, first.token(Role::Worker), &first).unwrap();
@@ -230,13 +230,13 @@ fn join_requires_a_current_token_of_this_cluster() {
 }
 
 #[test]
-fn token_of_a_swarm_node_binds_the_host_to_that_node_only() {
+fn join_token_for_a_docker_swarm_node_is_valid_for_that_node_only() {
     let ([mut first], joiner) = (form_cluster(41), Host::start(2));
     let node = SwarmObject::new("swarm".to_owned(), "node2".to_owned());
     let token = first.token(Role::Worker).for_node(&node).unwrap();
     for (from, to) in [("node2", "node3"), ("-swarm-node2", "")] {
-        let altered = token.to_string().replace(from, to).parse().unwrap();
-        assert_fails_with(joiner.join(41, altered, &first), "invalid join token");
+        let altered_token = token.to_string().replace(from, to).parse().unwrap();
+        assert_fails_with(joiner.join(41, altered_token, &first), "invalid join token");
     }
     joiner.join(41, token.clone(), &first).unwrap();
     let binding = CatalogEntry::Node(HostId(2), node).to_envelope();
@@ -247,7 +247,7 @@ fn token_of_a_swarm_node_binds_the_host_to_that_node_only() {
 }
 
 #[test]
-fn reinstalled_swarm_node_replaces_its_member_unless_that_is_running() {
+fn rejoining_swarm_node_replaces_its_old_cluster_member_unless_that_is_still_running() {
     let [mut first, mut old, new] = [1, 2, 2].map(Host::start);
     first.init(42);
     let node = SwarmObject::new("swarm".to_owned(), "node2".to_owned());
@@ -394,26 +394,26 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     first.execute(AdminCommand::RotateKeys).unwrap();
     second.wait_until("its records", |host| host.records.contains_key(&HostId(3)));
     second.records.clear();
-    let stopped = Instant::now();
+    let stopped_at = Instant::now();
     let directory = third.stop();
     for host in [&mut first, &mut second] {
         host.wait_for_liveness(3, Liveness::Dead);
-        println!("figure: known to be dead after {:.2?}", stopped.elapsed());
+        println!("figure: known to be dead after {:.2?}", stopped_at.elapsed());
     }
-    let restarted = Instant::now();
+    let restarted_at = Instant::now();
     let mut third = Host::start_in(3, directory);
     third.publish(networks, records(5000, 2));
     for host in [&mut first, &mut second] {
         host.wait_for_liveness(3, Liveness::Alive);
-        println!("figure: known to be back after {:.2?}", restarted.elapsed());
+        println!("figure: known to be back after {:.2?}", restarted_at.elapsed());
     }
     second.wait_for_records(3, &records(5000, 2));
     third.wait_until("the others", |host| host.liveness.values().eq([&Liveness::Alive; 2]));
     // Unauthenticated datagrams are rejected. Those that arrived before this host had the keys count too.
     let rejected_before = third.rejected;
-    let outsider = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let non_member_socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in [0, 1, 17, 67, 1_400] {
-        outsider.send_to(&vec![1; length], third.node_info(6).address).unwrap();
+        non_member_socket.send_to(&vec![1; length], third.node_info(6).address).unwrap();
     }
     third.wait_until("the rejected datagrams", |host| host.rejected >= rejected_before + 5);
 }

@@ -17,7 +17,7 @@ use crate::HostId;
 use crate::raft::types::Random;
 use crate::records::RemoteRecords;
 use crate::records::relays::{RecordScope, Subscriptions};
-use crate::records::signed_set::{SetDelta, SetError, SetVersion, Source};
+use crate::records::signed_set::{RecordSetId, SetDelta, SetError, SetVersion};
 use crate::rpc::paths::RECORDS_PATH;
 use crate::rpc::{FAILOVER_DELAY, MANAGER_TIMEOUT, RpcClient};
 
@@ -44,7 +44,7 @@ pub(super) struct SyncSession {
     /// The peer's store version that this host has in full; `None` after an interruption or a partial response.
     pub(super) known: Option<SetVersion>,
     /// The record sets whose update was rejected, each with the rejected version if the update was a complete set.
-    pub(super) rejected: BTreeMap<Source, Option<SetVersion>>,
+    pub(super) rejected: BTreeMap<RecordSetId, Option<SetVersion>>,
     processing_time: Duration,
 }
 
@@ -158,14 +158,14 @@ pub(crate) async fn sync_from(
             sleep(MIN_POLL_INTERVAL).await;
             continue;
         };
-        let mut holds = Vec::new();
+        let mut pending_acks = Vec::new();
         let on_change = |host| {
             let (hold, applied) = oneshot::channel();
             on_records(host, RemoteRecords { hold: Some(hold), ..replica.records_of(host) });
-            holds.push(applied);
+            pending_acks.push(applied);
         };
         session.apply(replica, response, on_change).await;
-        for applied in holds {
+        for applied in pending_acks {
             // Nothing is sent on this channel: the consumer drops the sender once it has applied the records.
             let _ = applied.await;
         }
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stall_does_not_suspend_record_sync() {
+    fn pause_between_sync_requests_is_capped_after_a_process_stall() {
         let pauses = [2, 20_000].map(Duration::from_millis).map(pause_after);
         assert_eq!(pauses, [Duration::from_millis(6), MAX_POLL_INTERVAL]);
     }

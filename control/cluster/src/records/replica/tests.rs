@@ -178,7 +178,7 @@ async fn relay_cannot_tamper_with_or_replay_a_record_set() {
     publish(&first, [record(VNI, "a", 1), record(VNI, "b", 2)]);
     Link::new(&relay, &first, Own).sync().await;
     let response = Link::new(&last, &relay, All).round_trip().unwrap();
-    let is_target = |delta: &&SetDelta| delta.source == Source { host: FIRST, vni: VNI };
+    let is_target = |delta: &&SetDelta| delta.source == RecordSetId { host: FIRST, vni: VNI };
     let delta = response.sets.iter().find(is_target).unwrap();
     let changes: [fn(&mut SetDelta); 5] = [
         |delta| delta.version.number = 1_000,
@@ -203,14 +203,14 @@ async fn relay_cannot_tamper_with_or_replay_a_record_set() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupted_set_is_rejected_and_fetched_again() {
+async fn corrupted_record_set_is_rejected_and_fetched_again() {
     let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
     Link::new(&relay, &first, Own).sync().await;
     let mut link = Link::new(&last, &relay, All);
     for _ in 0..3 {
         let Some(mut response) = link.round_trip() else { break };
-        let is_target = |delta: &&mut SetDelta| delta.source == Source { host: FIRST, vni: 0 };
+        let is_target = |delta: &&mut SetDelta| delta.source == RecordSetId { host: FIRST, vni: 0 };
         if let Some(delta) = response.sets.iter_mut().find(is_target) {
             delta.version.number += 1;
         }
@@ -223,7 +223,7 @@ async fn corrupted_set_is_rejected_and_fetched_again() {
 
 /// A set that arrives before the managers list its host becomes active once they do.
 #[tokio::test(start_paused = true)]
-async fn records_are_active_only_while_their_host_is_in_the_network() {
+async fn records_are_valid_only_while_their_host_is_in_the_network() {
     let [first, peer] = [FIRST, LAST].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     set_peers(&peer, &[]);
@@ -268,7 +268,7 @@ async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn network_is_awaited_until_its_set_arrives_or_the_host_leaves() {
+async fn records_of_a_network_are_pending_until_they_arrive_or_their_host_leaves() {
     let [first, receiver] = [FIRST, LAST].map(new_store);
     set_peers(&receiver, &[FIRST]);
     let mut link = Link::new(&receiver, &first, Own);
@@ -330,7 +330,7 @@ async fn records_sync_after_a_host_rejoins_a_network() {
     first.publish(LocalRecords { networks: [2].into(), ..LocalRecords::default() });
     advance(2 * INACTIVE_SET_TTL).await;
     first.publish(LocalRecords::default());
-    let old_source = Source { host: FIRST, vni: VNI };
+    let old_source = RecordSetId { host: FIRST, vni: VNI };
     assert!(!first.state.borrow().sets.contains_key(&old_source));
     publish(&first, [record(VNI, "b", 2)]);
     assert!(Link::new(&receiver, &first, Own).sync().await);
@@ -339,7 +339,7 @@ async fn records_sync_after_a_host_rejoins_a_network() {
 
 /// The subscription changes while a response is being applied.
 #[tokio::test(start_paused = true)]
-async fn new_subscription_takes_effect_immediately() {
+async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
     let [first, replica] = [FIRST, LAST].map(|host| Rc::new(new_store(host)));
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
     let (subscribe, subscriptions) = watch::channel(Subscriptions::from([(0, Own)]));

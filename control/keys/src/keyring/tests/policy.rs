@@ -54,7 +54,8 @@ fn udp_encapsulation_is_used_if_either_host_requests_it() {
 
 #[test]
 fn unanswered_plain_esp_falls_back_to_udp() {
-    let silence = Usage { peer: PEER, spi: spi(2001), packets: 16, bytes: 67, received: 0 };
+    let unanswered_usage =
+        Usage { peer: PEER, spi: spi(2001), packets: 16, bytes: 67, received: 0 };
     for (udp_encap, received, falls_back) in
         [(None, 0, true), (None, 1, false), (Some(false), 0, false)]
     {
@@ -62,7 +63,7 @@ fn unanswered_plain_esp_falls_back_to_udp() {
         test.set_policy(KeyPolicy { udp_encap, ..KeyPolicy::default() });
         test.now += Duration::from_millis(10);
         test.exchange();
-        let usage = Usage { received, ..silence };
+        let usage = Usage { received, ..unanswered_usage };
         assert!(test.report(usage).is_empty(), "an answer takes time");
         test.now += Duration::from_secs(2);
         let actions = test.report(usage);
@@ -76,7 +77,7 @@ fn unanswered_plain_esp_falls_back_to_udp() {
 }
 
 #[test]
-fn a_lasting_fault_is_logged_even_after_refusals() {
+fn repeated_key_exchange_errors_are_logged_even_after_refusals_by_the_peer() {
     let mut test = Fixture::new(&[peer(9)]);
     let (refused, broken) = (KeyExchangeError::Refused, KeyExchangeError::Broken);
     for (failure, count, warnings) in [(&refused, 7, 1), (&broken, 3, 0), (&broken, 7, 1)] {

@@ -12,7 +12,7 @@ const MAX_APPLY_DELAY_MS: u64 = 300;
 const PACKET_LATENCY: Duration = Duration::from_millis(50);
 const PACKET_INTERVAL: Duration = Duration::from_millis(100);
 const FINGERPRINTS: [Fingerprint; 2] = [Fingerprint([1; 32]), Fingerprint([9; 32])];
-const RESET: Event = Event::Closed(KeyExchangeError::Broken);
+const CONNECTION_RESET: Event = Event::Closed(KeyExchangeError::Broken);
 
 /// One step of a generated test scenario. A `usize` is the index of a host.
 #[derive(Debug, Clone, Copy)]
@@ -63,7 +63,7 @@ struct Packet {
 
 /// A connection: each host's ID for it, and the events in flight to each host.
 struct Connection {
-    is_cut: bool,
+    is_broken: bool,
     ends: [Option<ConnectionId>; 2],
     to: [VecDeque<(Duration, Event)>; 2],
 }
@@ -106,21 +106,22 @@ impl World {
             Step::AdvanceMs(ms) => self.advance(Duration::from_millis(ms)),
             Step::Rekey(only) => {
                 for host in (0..2).filter(|host| only.is_none_or(|only| only == *host)) {
-                    self.hosts[host].keyring.step(PEER, self.now, PeerState::rekey_now);
+                    self.hosts[host].keyring.update_peer(PEER, self.now, PeerState::rekey_now);
                 }
             }
             Step::Cut(resets) => {
                 for tcp in &mut self.connections {
-                    tcp.is_cut = true;
-                    tcp.to =
-                        [(); 2].map(|()| resets.then_some((self.now, RESET)).into_iter().collect());
+                    tcp.is_broken = true;
+                    tcp.to = [(); 2].map(|()| {
+                        resets.then_some((self.now, CONNECTION_RESET)).into_iter().collect()
+                    });
                 }
             }
             Step::Restart(host, resets) => {
                 for tcp in &mut self.connections {
                     tcp.to[host].clear();
                     if tcp.ends[host].take().is_some() && resets {
-                        tcp.to[1 - host].push_back((self.now, RESET));
+                        tcp.to[1 - host].push_back((self.now, CONNECTION_RESET));
                     }
                 }
                 self.hosts[host] = Node::new(host, self.hosts[host].boot + 1, self.now);
@@ -201,7 +202,7 @@ impl World {
                     self.transmit(host, conn, Event::Received(message))
                 }
                 Action::Close(conn) => {
-                    self.transmit(host, conn, RESET);
+                    self.transmit(host, conn, CONNECTION_RESET);
                     let ends = self.connections.iter_mut().map(|tcp| &mut tcp.ends[host]);
                     ends.filter(|end| **end == Some(conn)).for_each(|end| *end = None);
                 }
@@ -221,7 +222,7 @@ impl World {
         ends[host] = Some(conn);
         let reply_time = self.now + self.delay(self.max_latency_ms);
         if self.down_until > self.now {
-            to[host].push_back((reply_time, RESET));
+            to[host].push_back((reply_time, CONNECTION_RESET));
         } else if self.hosts[1 - host].resume_at <= self.now {
             let seed = xorshift(&mut self.random);
             let accept_time = reply_time + self.delay(self.max_latency_ms);
@@ -229,13 +230,13 @@ impl World {
             to[1 - host]
                 .push_back((accept_time, Event::Accepted(FINGERPRINTS[host], secret(seed))));
         }
-        self.connections.push(Connection { is_cut: false, ends, to });
+        self.connections.push(Connection { is_broken: false, ends, to });
     }
 
     fn transmit(&mut self, host: usize, conn: ConnectionId, event: Event) {
         let arrival = self.now + self.delay(self.max_latency_ms);
         let tcp = self.connections.iter_mut().find(|tcp| tcp.ends[host] == Some(conn));
-        if let Some(tcp) = tcp.filter(|tcp| !tcp.is_cut) {
+        if let Some(tcp) = tcp.filter(|tcp| !tcp.is_broken) {
             let last = tcp.to[1 - host].back().map_or(arrival, |(arrival, _)| *arrival);
             tcp.to[1 - host].push_back((last.max(arrival), event));
         }
@@ -326,7 +327,7 @@ fn interruption() -> impl Strategy<Value = Vec<Step>> {
     })
 }
 
-fn history() -> impl Strategy<Value = Vec<Step>> {
+fn scenario() -> impl Strategy<Value = Vec<Step>> {
     let part = prop_oneof![step().prop_map(|step| vec![step]), interruption()];
     prop::collection::vec(part, 0..20).prop_map(|parts| parts.concat())
 }
@@ -336,7 +337,7 @@ proptest! {
 
     /// Meanwhile no key may be reused, and no packet may arrive without its SA, except after a restart.
     #[test]
-    fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in history()) {
+    fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in scenario()) {
         let mut world = World::new(seed);
         steps.into_iter().for_each(|step| world.inject(step));
         let resume_time = world.hosts.iter().map(|host| host.resume_at).max().unwrap_or_default();

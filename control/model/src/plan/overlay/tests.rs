@@ -98,7 +98,7 @@ fn plans_underlay_peers_vni_and_remotes() {
 }
 
 #[test]
-fn remote_moving_to_another_peer_is_a_single_change() {
+fn remote_endpoint_moving_to_another_peer_is_a_single_change() {
     let inventory = inventory_of(BASE);
     let Plan { next, changes, retired, .. } =
         plan(&inventory, &BASE.replace("peer = \"b\"", "peer = \"c\""));
@@ -114,7 +114,7 @@ fn remote_moving_to_another_peer_is_a_single_change() {
 }
 
 #[test]
-fn endpoint_migrating_here_is_added_before_its_remote_is_removed() {
+fn endpoint_migrating_to_this_host_is_added_before_its_remote_entry_is_removed() {
     let inventory = inventory_of(BASE);
     let migrated = without_remote().to_owned() + &port("web", "q", "address = \"10.0.9.2\"");
     let Plan { next, changes, .. } = plan(&inventory, &migrated);
@@ -226,7 +226,7 @@ fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
 
 /// If a failed plan recorded the link state, the next plan would miss the change.
 #[test]
-fn link_state_is_recorded_only_by_a_successful_plan() {
+fn underlay_device_state_is_recorded_only_if_planning_succeeds() {
     let inventory = inventory_of(BASE);
     assert_eq!(inventory.link(), &link());
     let smaller_mtu = link_with_mtu(1400);
@@ -256,7 +256,7 @@ fn underlay_address_changes_only_when_a_replacement_is_assigned() {
 }
 
 #[test]
-fn underlay_needs_an_address_that_no_peer_has() {
+fn underlay_needs_an_ip_address_that_differs_from_those_of_the_peers() {
     let empty = Inventory::default();
     let result = plan_over(&empty, BASE, &Link::default());
     assert!(matches!(&result.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));

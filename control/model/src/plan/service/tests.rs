@@ -119,7 +119,7 @@ fn a_removed_backend_drains_across_a_restart() {
 }
 
 #[test]
-fn an_alias_selects_its_endpoints_and_the_first_listed_alias_sets_their_state() {
+fn alias_backend_expands_to_endpoints_that_take_the_state_of_their_first_alias() {
     use crate::testing::{inventory_of, port};
 
     let service = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 80 }]\n\

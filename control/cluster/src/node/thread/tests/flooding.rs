@@ -43,15 +43,15 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     let count = |tries: &mut dyn Iterator<Item = u32>| {
         u32::try_from(tries.filter(|_| is_answered()).count()).unwrap()
     };
-    let early_count = count(&mut (0..2_000));
-    let late_count = std::thread::scope(|scope| {
+    let initially_answered = count(&mut (0..2_000));
+    let answered_under_flood = std::thread::scope(|scope| {
         let flood = scope
             .spawn(|| count(&mut (0..10_000).take_while(|_| !has_joined.load(Ordering::Relaxed))));
         second.join(17, first.token(Role::Worker), &first).unwrap();
         has_joined.store(true, Ordering::Relaxed);
         flood.join().unwrap()
     });
-    let (answered, elapsed) = (early_count + late_count, started.elapsed());
+    let (answered, elapsed) = (initially_answered + answered_under_flood, started.elapsed());
     assert!(
         answered >= BURST && (answered - BURST) * EMISSION_INTERVAL <= elapsed,
         "{answered} in {elapsed:?}"
@@ -78,11 +78,11 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     let streams: Vec<_> = (0..4 * MAX_UNAUTHENTICATED + 1).map(start_client).collect();
     second.join(16, first.token(Role::Worker), &first).unwrap();
     // The manager has accepted all flooding connections before that of the joining host, so the excess ones are closed by now.
-    let is_kept = |mut stream: &TcpStream| {
+    let is_still_open = |mut stream: &TcpStream| {
         let result = stream.read_to_end(&mut Vec::new());
         result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
-    let open_count = streams.iter().filter(|stream| is_kept(stream)).count();
+    let open_count = streams.iter().filter(|stream| is_still_open(stream)).count();
     assert!(open_count <= MAX_UNAUTHENTICATED, "{open_count} connections");
     first.wait_until("datagrams are counted", |host| host.rejected > 0);
     first.wait_for_liveness(2, Liveness::Alive);

@@ -10,7 +10,7 @@ fn free_ports<const N: usize>() -> [u16; N] {
     listeners.map(|listener| listener.local_addr().unwrap().port())
 }
 
-fn by_name(port: u16) -> Seed {
+fn localhost_seed(port: u16) -> Seed {
     Seed::Name("localhost".to_owned(), port)
 }
 
@@ -37,12 +37,12 @@ fn host_joins_by_a_managers_dns_name() {
     let error = join(vec![Seed::Name("nowhere.invalid".to_owned(), port)]).unwrap_err();
     assert!(matches!(error, Error::Nowhere(_)), "{error}");
     assert!(error.to_string().contains("nowhere.invalid"), "{error}");
-    join(vec![by_name(port)]).unwrap();
+    join(vec![localhost_seed(port)]).unwrap();
     second.wait_for_members(2);
 }
 
 #[test]
-fn a_host_that_has_moved_stays_a_member() {
+fn a_host_whose_address_has_changed_stays_a_cluster_member() {
     let [mut first, mut second] = form_cluster(10);
     first.publish(&[5000], Vec::new());
     second.publish(&[5000], records(5000, 1));
@@ -66,7 +66,7 @@ fn a_host_that_has_moved_stays_a_member() {
 }
 
 #[test]
-fn managers_that_have_all_moved_are_found_by_dns_name() {
+fn managers_that_have_all_changed_their_addresses_are_found_by_dns_name() {
     let mut hosts = [1, 2, 3, 4].map(Host::start);
     let [first, others @ ..] = &hosts;
     first.init(14);
@@ -77,7 +77,7 @@ fn managers_that_have_all_moved_are_found_by_dns_name() {
     }
     hosts.iter_mut().for_each(|host| host.wait_for_view("three managers", has_voters(&[1, 2, 3])));
     let free_ports = free_ports::<3>();
-    let seeds: Vec<_> = free_ports.into_iter().map(by_name).collect();
+    let seeds: Vec<_> = free_ports.into_iter().map(localhost_seed).collect();
     let [first, second, third, offline] = hosts;
     // The worker is offline during the move.
     let directory = offline.stop();
