@@ -116,7 +116,7 @@ impl Backend {
 }
 
 /// The API's name for a backend, in which a label is its alias.
-fn backend_name(text: &str) -> String {
+pub fn backend_name(text: &str) -> String {
     text.split_once('=').map_or_else(|| text.to_owned(), |(key, value)| label_alias(key, value))
 }
 

@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use api::show::{Topic, rules};
 use clap::{Args, Subcommand};
 use client::Client;
-use client::service_flags::ServiceKeys;
+use client::service_flags::{ServiceKeys, backend_name};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -134,6 +134,7 @@ pub(super) fn service(client: &Client, command: Services) -> Result<(), Failure>
         Services::Drain { name, backend } => (name, backend, "draining"),
         Services::Activate { name, backend } => (name, backend, "active"),
     };
+    let backend = backend_name(&backend);
     update::<ServiceKeys>(client, &name, json!({ "backends": { backend: { "state": state } } }))
 }
 

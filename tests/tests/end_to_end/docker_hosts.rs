@@ -55,6 +55,7 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
             host.retry(&format!("{servers} | sort -u | wc -l | grep -x {count}"));
         }
     }
+    first.run("heddle service drain front app=web && heddle service activate front app=web");
     second.run("heddle show dns | grep uno && ! heddle show dns | grep _label");
     check_names_in_diagnostics(second);
     first.run("heddle service rm front");
