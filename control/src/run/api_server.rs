@@ -48,6 +48,9 @@ impl ApiServer {
         }
         self.stop.notify_one();
         let socket = self.task.await;
+        if mode == ShutdownMode::Leave {
+            self.daemon.borrow_mut().switch_mut().host_network.flush_conntrack();
+        }
         drop((self.daemon, self.socket));
         tracing::info!("stopped");
         match socket {

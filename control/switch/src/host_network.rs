@@ -96,6 +96,11 @@ impl HostNetwork {
         self.host.renew();
     }
 
+    /// Deletes the kernel's outdated conntrack entries now. Call it before the process ends.
+    pub fn flush_conntrack(&mut self) {
+        self.host.flush_conntrack();
+    }
+
     /// Undoes heddle's changes to the host.
     pub fn close(&mut self) {
         self.host.close();

@@ -38,6 +38,7 @@ impl StateTransfer<'_> {
         // The new process starts its own cluster thread.
         cluster.state.thread.end();
         local.close_store();
+        local.switch.host_network.flush_conntrack();
         let switch = local.switch();
         let associations = switch.ways().ends().map(|(peer, is_static, sa, end)| {
             let first_iv = if let SaEnd::Outbound(end) = &end { end.first_iv() } else { 0 };

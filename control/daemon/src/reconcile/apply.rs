@@ -144,7 +144,8 @@ impl LocalState {
         cluster.on_changes(&plan.changes, started);
         // Other hosts drop a new endpoint's packets until they have its record, so it is replicated while the
         // device is created.
-        if let [Change::EndpointAdded(_)] = &plan.changes[..] {
+        let changes = plan.changes.iter().filter(|change| !change.is_of_service());
+        if let [Change::EndpointAdded(_)] = Vec::from_iter(changes)[..] {
             cluster.publish_records_of(self, plan.next.model());
         }
         let result = self.switch.carry_out(plan);

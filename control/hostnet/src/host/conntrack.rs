@@ -102,6 +102,15 @@ impl Host {
         used_ports
     }
 
+    /// Deletes all outdated entries now. Call it before the process ends, since the next one does not know the changes.
+    pub fn flush_conntrack(&mut self) {
+        self.finish_background_pass();
+        if !self.stale.is_empty() {
+            self.delete_stale(|_| true);
+            self.take_changes();
+        }
+    }
+
     /// Starts a thread that deletes the outdated entries, if there may be any and the last one has finished.
     pub(super) fn clean_conntrack(&mut self, now: Instant) {
         self.end_handover();

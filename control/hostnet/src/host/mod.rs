@@ -218,7 +218,9 @@ impl Host {
         });
         let mut old_forwards = self.networks.forwards.iter();
         let only_withdraws = is_same_link
-            && self.setup.as_ref().is_some_and(|old| old.redirected == setup.redirected)
+            && self.setup.as_ref().is_some_and(|old| {
+                (&old.redirected, &old.exempt) == (&setup.redirected, &setup.exempt)
+            })
             && networks.forwards.iter().all(|new| old_forwards.any(|old| old == new));
         if !only_withdraws {
             self.finish_background_pass();
