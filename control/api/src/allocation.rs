@@ -32,8 +32,7 @@ impl Api {
         for _ in 0..MAX_REQUESTS {
             let Some(request) = self.daemon.borrow().needs(kind, body) else { break };
             repeats = if last_request.as_ref() == Some(&request) { repeats + 1 } else { 0 };
-            // Another request may use up a grant, but the same request recurring this often makes
-            // no progress.
+            // A grant may be consumed by a concurrent API call, so retry, but give up if the same request keeps recurring.
             if repeats == MAX_RETRIES {
                 break;
             }

@@ -130,14 +130,14 @@ impl Api {
     }
 
     async fn cluster_health(&self) -> Reply {
-        // Each request connects to other members.
+        // Health checks run one at a time, because each opens connections to other members.
         let _guard = self.doctor_lock.lock().await;
         let health = self.daemon.borrow().cluster().health();
         let health = health.await.map_err(|_| Error::Ended)?;
         Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
     }
 
-    /// Waits until the daemon has the new membership. It is committed, so a timeout is no failure.
+    /// Waits until the daemon sees that this host has joined or left. The change is already committed, so a timeout is not an error.
     pub(crate) async fn wait_for_membership(&self, is_member: bool) {
         let is_pending = || self.daemon.borrow().known_of_cluster().members.is_empty() == is_member;
         wait_while(MEMBERSHIP_TIMEOUT, is_pending).await;

@@ -66,7 +66,7 @@ fn setup(daemon: &Daemon) -> Setup {
     let (switch, cluster) = (daemon.switch(), show::cluster::View::of(daemon));
     let ports = show::ports::View::of(switch).ports.into_iter();
     let devices = ports.filter_map(host_device).collect();
-    // `[host]` keeps its values from the start of the process. The objects come from the model.
+    // The `[host]` settings are those that the process started with. Networks, endpoints and peers come from the live model.
     let Config { outside, encryption, cluster: listen, sas, .. } = daemon.config();
     let config = Config {
         host: daemon.host().clone(),

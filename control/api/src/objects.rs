@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::response::{ApiResponse, Reply};
 use super::{Api, wait_while};
 
-/// How often a change is computed again because another host changed the object first.
+/// Maximum attempts to update a cluster object that other hosts are changing concurrently.
 const MAX_ATTEMPTS: usize = 8;
 /// How long a response waits for a committed change to reach this host.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,8 +114,8 @@ impl Api {
         Ok(())
     }
 
-    /// Commits the change that `compute` returns for the object's current revision. Returns false if
-    /// there is none, because the object does not belong to the cluster.
+    /// Commits to the cluster the change that `compute` returns for the object's current revision. Returns
+    /// false if `compute` returns no change, which means that the object does not belong to the cluster.
     async fn change_catalog(
         &self,
         kind: Kind,
@@ -133,8 +133,8 @@ impl Api {
         Err(ApiResponse::conflict(error))
     }
 
-    /// Hands a service of this host over to the cluster, if it belongs there. Without a quorum it
-    /// works as this host's own, and the request stays queued.
+    /// Transfers the ownership of a local service to the cluster, if the service is eligible.
+    /// Without a quorum, the service keeps working as a local one, and the request stays queued.
     async fn transfer_to_cluster(&self, kind: Kind, name: &str) -> Result<(), GrantError> {
         let change = (kind == Kind::Service).then(|| self.daemon.borrow().service_handover(name));
         let Some(change) = change.flatten() else { return Ok(()) };

@@ -183,11 +183,11 @@ impl<'a> Target<'a> {
     }
 }
 
-/// A topic; with `?names=containers`, with the names of containers in place of their endpoints'.
+/// Responds with the data of a `heddle show` topic. With `?names=containers`, container names replace endpoint names.
 fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let (response, model) = (view(daemon, topic, query)?, daemon.switch().inventory.model());
     let labels = match (query::value(query, "names").as_deref(), topic) {
-        // DNS has records for both names.
+        // DNS has records for both the endpoint's and the container's name, so nothing is replaced.
         (Some("containers"), Topic::Dns) => return Ok(response),
         (Some("containers"), Topic::Services) => Labels::with_remotes(model),
         (Some("containers"), _) => Labels::of(model),

@@ -1,4 +1,4 @@
-//! `/v1/swarm`: what the swarm watcher, the plug-in and the node set-up report to the daemon.
+//! `/v1/swarm`: receives Docker swarm state (services, tasks, nodes, addresses) from heddle's Docker integration.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

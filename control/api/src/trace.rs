@@ -86,8 +86,7 @@ fn install_tracers(daemon: &Daemon, filter: Filter) -> Result<Vec<RingReader>, A
 }
 
 impl Trace {
-    /// Streams traces until the client disconnects or the count is reached. The workers stop
-    /// tracing when their rings lose their reader.
+    /// Streams traces until the client disconnects or the count is reached. Dropping the ring readers then stops tracing in the workers.
     async fn run(mut self) {
         let (mut names, mut labels) = Default::default();
         let mut names_updated: Option<Instant> = None;

@@ -19,8 +19,7 @@ pub(crate) struct Upgrade {
 }
 
 impl Api {
-    /// Performs the upgrade, and responds with its report or with the reason why this process
-    /// continues. Choosing the executable is equivalent to root access.
+    /// Performs the hot restart, and responds with its report or its error. It requires root, since the client chooses the executable.
     pub(crate) async fn upgrade(&self, body: Value) -> Reply {
         let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();

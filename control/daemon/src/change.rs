@@ -117,8 +117,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Removes a cluster network from this host. Returns the address blocks to release, or `None`
-    /// for a local network. Like [`remove`](Self::remove), it fails if the network is in use.
+    /// Removes a cluster-wide network from this host. Returns the address blocks to release, or `None` for a
+    /// local network. Like [`remove`](Self::remove), it fails if the network is in use.
     pub fn give_up(&mut self, name: &str) -> Result<Option<Vec<AddressBlock>>, Error> {
         if !self.cluster.shared().check_network_removal(self.local.model(), name)? {
             return Ok(None);
@@ -192,8 +192,8 @@ impl Kind {
     }
 }
 
-/// The owner of an object. The names of the file's remotes belong to their own hosts, and do not
-/// conflict with run-time remotes.
+/// The origin (file, API or cluster) of the object with this name. Remote endpoints in the configuration file
+/// are ignored: their names are scoped to their hosts, and do not conflict with those created at run time.
 fn origin(local: &LocalState, kind: Kind, name: &str) -> Option<Origin> {
     match kind {
         Kind::Remote => local.object(kind, name).map(|_| Origin::Api),

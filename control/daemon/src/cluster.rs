@@ -57,7 +57,7 @@ use record_cache::RecordCache;
 use services::RemoteServices;
 use state::{ClusterState, SharedState, WarnOnce};
 
-/// Keeps the [`LocalState`] in step with the cluster. It passes each event to the owners that it affects.
+/// Keeps the [`LocalState`] in step with the cluster, by dispatching each cluster event to the components that it affects.
 pub(crate) struct ClusterSync {
     pub(crate) state: ClusterState,
     /// `None` once the event loop has taken the receiver.
@@ -71,8 +71,8 @@ pub(crate) struct ClusterSync {
 }
 
 impl ClusterSync {
-    /// Starts the cluster thread. The view `inherited` in a hot restart, or else the stored one,
-    /// applies until the managers send another.
+    /// Starts the cluster thread. Until the managers send a cluster view, the view `inherited` in a
+    /// hot restart applies, or else the stored view.
     pub(crate) fn start(
         identity: Identity,
         host: &Host,
@@ -98,7 +98,7 @@ impl ClusterSync {
         self.topology.applied_peers.contains_key(name) && members.any(|member| member.name == name)
     }
 
-    /// The cluster's remotes and services, as an "in use" error would list them.
+    /// The labels of the remote endpoints and services that come from the cluster, as [`Error::InUse`] would list them.
     pub(crate) fn object_labels(&self, local: &LocalState) -> HashSet<String> {
         let label = |(_, body): (_, &Value)| {
             Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
@@ -167,7 +167,7 @@ impl ClusterSync {
         }
         self.apply_records(local);
         local.plugin_data().notify_watchers();
-        // Dropping the holds lets the replica request more records from these hosts.
+        // Dropping the flow-control guards lets the cluster thread request more records from these hosts.
         drop(holds);
     }
 
@@ -238,7 +238,7 @@ impl ClusterSync {
         self.services.invalidate();
     }
 
-    /// Ends a host's grace period, if it began for `reason`.
+    /// Ends the grace period in which an unreachable host's backends are kept, if the period began for `reason`.
     fn end_grace(&mut self, local: &LocalState, host: HostId, reason: GraceReason) {
         if self.state.hosts.end_grace(host, reason) {
             self.services.invalidate();
@@ -246,7 +246,7 @@ impl ClusterSync {
         }
     }
 
-    /// Ends the grace periods that are over. Of cached records, only the services remain.
+    /// Ends the expired grace periods of unreachable hosts. If a host's records came from the cache file, only its services are kept.
     fn expire_grace(&mut self, local: &LocalState, now: Instant) {
         for (host, reason) in self.state.hosts.expired_grace_periods(now) {
             self.end_grace(local, host, reason);
@@ -259,8 +259,8 @@ impl ClusterSync {
         }
     }
 
-    /// Stores a host's records and queues the changed ones. In the `awaited` networks, which are
-    /// not synchronised yet, the previous records stay.
+    /// Stores a host's records and queues the changed ones. `awaited` has the VNIs of networks that
+    /// are not synchronised yet; their previous records are kept.
     fn store_records(&mut self, host: HostId, mut records: Records, awaited: &BTreeSet<u32>) {
         let Self { state, topology, services, .. } = self;
         let old_records = state.hosts.records.remove(&host).unwrap_or_default();

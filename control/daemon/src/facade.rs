@@ -1,4 +1,4 @@
-//! The methods of [`Daemon`] that only delegate to the owner of the state.
+//! The methods of [`Daemon`] that only delegate to one of its components.
 
 use std::io;
 use std::net::IpAddr;
@@ -81,7 +81,7 @@ impl Daemon {
         self.local.keys.thread.status()
     }
 
-    /// Takes the receiver of the SA batches for [`agree`](Self::agree). Later calls return `None`.
+    /// Takes the channel on which the key exchange sends negotiated SAs, to be passed to [`agree`](Self::agree). Later calls return `None`.
     pub fn agreements(&mut self) -> Option<UnboundedReceiver<Batch>> {
         self.local.keys.sa_batches.take()
     }
@@ -111,9 +111,9 @@ impl Daemon {
 
 /// Hot restart.
 impl Daemon {
-    /// Exports the state for a new process, except the listening sockets, and returns it with the SA
-    /// ends whose counters are sent last. Exclusive resources are closed until [`stay`](Self::stay).
-    /// The caller must call `stay` after an error as well.
+    /// Exports the daemon's state, except the listening sockets, for the new process of a hot restart. Also
+    /// returns the SAs, whose sequence numbers are sent later. Exclusive resources stay closed until the
+    /// rollback, [`stay`](Self::stay), which the caller must call after an error as well.
     pub fn bequeath(
         &mut self,
         sa_batches: &mut UnboundedReceiver<Batch>,
@@ -145,22 +145,22 @@ impl Daemon {
         &self.config().cluster.join
     }
 
-    /// The convergence times of other hosts' latest endpoints, newest first.
+    /// For the most recent endpoints of other hosts, the time from their creation until this host reached them; newest first.
     pub fn delays_of_cluster(&self) -> impl Iterator<Item = Duration> {
         self.cluster.state.probes.delays.iter().copied()
     }
 
-    /// The number of convergence probes that timed out although their host was alive.
+    /// The number of new endpoints on live hosts that this host's reachability probes failed to reach in time.
     pub fn unreached_in_cluster(&self) -> u64 {
         self.cluster.state.probes.timeouts
     }
 
-    /// When [`greet`](Self::greet) next has a convergence probe to send.
+    /// When the next reachability probe for a new remote endpoint is due; call [`greet`](Self::greet) then.
     pub fn next_greeting(&self) -> Option<Instant> {
         self.cluster.state.probes.next_send
     }
 
-    /// Handles received convergence and path probes, and sends the convergence probes that are due.
+    /// Handles received reachability probes and replies, and sends the probes for new remote endpoints that are due.
     pub fn greet(&mut self, now: Instant) {
         for (reply, mac) in self.cluster.poll_probes(&mut self.local, now) {
             self.path_probes.on_reply(self.local.switch(), &reply, mac);
@@ -172,7 +172,7 @@ impl Daemon {
         &self.cluster.state.thread
     }
 
-    /// The managers' latest view; empty outside a cluster.
+    /// The latest cluster view (members, networks and services) from the managers; empty outside a cluster.
     pub fn known_of_cluster(&self) -> &View {
         &self.cluster.shared().view
     }
@@ -228,8 +228,8 @@ impl Daemon {
         self.cluster.state.apply_local_health(&mut self.local)
     }
 
-    /// A port for `published = "auto"`: the one that the managers have `chosen`, unless it is
-    /// inside a published range. Then it is the next free port, which still has to be allocated.
+    /// The port to use for `published = "auto"`: the port that the managers have `chosen`, or, if a
+    /// published range covers it, the next free port, which still has to be allocated.
     pub fn outside_ranges(&self, protocol: u8, chosen: u16) -> u16 {
         cluster::ingress_ports::free_ingress_port(self.local.model(), protocol, chosen)
     }
@@ -244,7 +244,7 @@ impl Daemon {
         self.cluster.shared().swarm_changes(self.local.model(), submitted)
     }
 
-    /// Replaces this host's announcements. Tasks without an endpoint on this host are ignored.
+    /// Replaces the list of swarm tasks that this host announces to the cluster. Tasks without a local endpoint are ignored.
     pub fn announce_tasks(&mut self, tasks: Vec<SwarmTask>) -> Result<(), Error> {
         self.cluster.announce_tasks(&mut self.local, tasks)
     }
@@ -305,8 +305,8 @@ impl Daemon {
         self.cluster.shared().unjoined_networks(self.local.model())
     }
 
-    /// The change that hands a service of this host over to the cluster. `None` if it stays here, as
-    /// the published ports of a single container do.
+    /// The catalog change that transfers the ownership of a local service to the cluster. `None` if
+    /// the service stays local, as the published ports of a single container do.
     pub fn service_handover(&self, name: &str) -> Option<CatalogChange> {
         self.cluster.shared().service_handover(&self.local, name)
     }

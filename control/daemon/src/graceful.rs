@@ -20,7 +20,7 @@ use crate::{Daemon, Error, Kind, Reloaded};
 /// A change that is in progress.
 pub type Pending<T> = JoinHandle<Option<Result<T, Error>>>;
 
-/// [`Daemon::remove`] for a service.
+/// Removes a service with [`Daemon::remove`], after resetting its connections.
 pub fn remove_service(daemon: &Rc<RefCell<Daemon>>, name: &str) -> Pending<()> {
     let name = name.to_owned();
     let is_removable = daemon.borrow().editable_body(Kind::Service, &name).is_ok();

@@ -52,7 +52,7 @@ pub struct HandoffState {
     pub(crate) remote_records: Vec<HandoffRecords>,
     /// The applied remote services, with the keys of `[[service]]`.
     pub(crate) services: Vec<Value>,
-    /// Whether the old process sends a commit, and waits for the adoption of its flows.
+    /// Whether the old process will send a commit message, and then wait until the new process has adopted the offloaded flows.
     pub(crate) sends_commit: bool,
 }
 
@@ -122,7 +122,7 @@ impl FixedSettings {
         Self { state, api, memory: memory.0, netns }
     }
 
-    /// Overrides the new process's settings with these.
+    /// Overwrites the new process's `[host]` settings with the values inherited from the old process.
     pub(crate) fn apply_to(self, host: &mut Host) {
         let Self { state, api, memory, netns } = self;
         let memory = Size(memory);

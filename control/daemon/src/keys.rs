@@ -66,7 +66,7 @@ pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
     let networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let networks: Vec<_> = networks.collect();
     let encrypted: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
-    // A host without endpoints still relays the clients of published ports to this host's.
+    // Any peer may relay clients of published ports to this host's endpoints, even a peer with no endpoint in the network.
     let mut publishing = networks.iter().filter(|network| network.publishes);
     let needs_all_peers =
         publishing.any(|network| model.endpoints_of(&network.spec.name).next().is_some());

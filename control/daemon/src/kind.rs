@@ -132,8 +132,8 @@ impl Kind {
         }
     }
 
-    /// The incremental step from one body to another. `None` for a network, on which other objects
-    /// depend, and for an invalid body.
+    /// The incremental model update from an object's `old` to its `new` body. `None` for an invalid
+    /// body, and for a network, since other objects depend on it.
     pub(crate) fn step(self, old: Option<&Stored>, new: Option<&Stored>) -> Option<Step> {
         fn read<T>(
             stored: Option<&Stored>,

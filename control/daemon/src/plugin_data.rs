@@ -38,7 +38,7 @@ pub enum DataError {
 }
 
 impl Daemon {
-    /// Stores a record and publishes it, in place of this host's one with the same key.
+    /// Stores a plugin data record and publishes it to the cluster. It replaces this host's record with the same key.
     pub fn put_record(&mut self, id: DataKey, value: String) -> Result<(), DataError> {
         check_name(&id.table)?;
         check_name(&id.key)?;

@@ -72,7 +72,7 @@ pub(crate) struct LocalState {
     pub(crate) switch: Switch,
     /// The devices that are recorded in the store.
     stored_devices: HashSet<DeviceLocation>,
-    /// The stored devices whose records are deleted once the devices are gone.
+    /// Devices that are being removed. Their records stay in the store until the devices are gone.
     departing_devices: Vec<DeviceLocation>,
     /// The services whose connections are being reset.
     closed: Vec<closing::ClosedServices>,
@@ -184,8 +184,7 @@ impl LocalState {
         Ok((changes, self.skipped.clone()))
     }
 
-    /// Requests a shutdown if a worker is gone or stuck. The store is correct, so the next start
-    /// applies the change.
+    /// Requests a shutdown if a worker has exited or is unresponsive. The change is already stored, so the next start applies it.
     pub(crate) fn exit_on_error<T>(&self, result: Result<T, SwitchError>) -> Result<T, Error> {
         result.map_err(|error| {
             self.shutdown.wish(ShutdownMode::Failed);

@@ -31,8 +31,8 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// Starts from an old process's state, with the workers paused. Returns the ends of the
-    /// inherited SAs in their order; none encrypts before it gets the old sequence number.
+    /// Starts the daemon from the old process's state in a hot restart, with the workers paused. Also returns the
+    /// inherited SAs in their original order; none encrypts before it has received its old sequence number.
     pub fn succeed(
         path: &Path,
         mut state: HandoffState,
@@ -44,7 +44,7 @@ impl Daemon {
         Ok((daemon, sa_ends))
     }
 
-    /// Applies the first plan. The cluster's view is not applied yet.
+    /// Creates the daemon and applies its initial configuration, but not yet the cluster view.
     pub(crate) fn start_from(
         path: &Path,
         inherited: HandoffState,
@@ -70,7 +70,7 @@ impl Daemon {
         let identity = Identity::open(&config.host.state)?;
         let keys = KeyExchange::start(&identity, workers, inherited.keys)?;
         let mut cluster = ClusterSync::start(identity, &config.host, inherited.view)?;
-        // These devices carry the state directory's mark, and the open store excludes other users.
+        // Removing leftover TAPs is safe: their alias names this state directory, which the open store locks against other daemons.
         if is_cold_start && let Err(error) = remove_strays(switch.instance()) {
             tracing::warn!(%error, "cannot remove stale devices of an earlier run");
         }

@@ -33,8 +33,8 @@ impl TestDaemon {
     }
 }
 
-/// The daemon runs in the test's own network namespace, and must leave it alone even if a port is
-/// published: its device's name is taken, and it has no transfer subnets.
+/// Writes the test configuration. The daemon runs in the test's own network namespace, and must not change it
+/// even if a port is published. So `[outside]` names a device that already exists, and has no subnets.
 pub(crate) fn configure(directory: &TempDir, objects: &str) {
     let path = directory.path().display();
     let host = format!(

@@ -115,7 +115,7 @@ fn port(name: &str) -> String {
     format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n")
 }
 
-/// As [`memory_endpoint`], with a static address.
+/// Like [`memory_endpoint`], with a static address.
 pub(crate) fn endpoint_at(network: &str, name: &str, address: impl serde::Serialize) -> Value {
     json!({ "network": network, "name": name, "kind": "memory", "address": address })
 }

@@ -27,12 +27,12 @@ pub(crate) enum Error {
 /// The configuration that has been applied to the networks' devices.
 #[derive(Debug, Default)]
 pub(crate) struct Devices {
-    /// By name: the index, and the state that its sysctls and neighbour entries were set for.
+    /// By device name: its ifindex, and the desired state for which its sysctls and neighbour entries were last set.
     applied: BTreeMap<String, (u32, Option<NetworkDevice>)>,
     /// The permanent neighbour entries, by device. Offloaded flows go on while heddle is down, and nothing answers ARP
     /// then.
     neighbors: BTreeMap<String, BTreeMap<IpAddr, MacAddr>>,
-    /// The subnets that heddle has had a route to. Addresses in others are the administrator's.
+    /// The subnets that heddle has had a route to. Device addresses outside them belong to the administrator.
     pub(crate) own_subnets: BTreeSet<IpNet>,
 }
 
@@ -205,7 +205,7 @@ fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::R
     // Published ports at 127.0.0.1 need this. heddle's input chain drops endpoints' packets for 127.0.0.0/8.
     set(true, "route_localnet", if has_rules && device.is_on_link { "1" } else { "0" })?;
     if !device.is_bridge {
-        // An endpoint can have the address of another device of the host.
+        // Answer ARP only for this device's addresses: an endpoint may use the same address as another device of the host.
         set(true, "arp_ignore", "1")?;
         set(false, "accept_dad", "0")?;
         set(false, "disable_ipv6", if has_ipv6 { "0" } else { "1" })?;

@@ -25,7 +25,7 @@ pub(crate) fn is_off(is_v4: bool) -> bool {
 pub(crate) fn previous(is_v4: bool) -> io::Result<SavedSysctls> {
     let mut previous = SavedSysctls::from([(sysctl_path(is_v4).to_owned(), "0".to_owned())]);
     if is_v4 {
-        // The kernel overwrites it whenever `ip_forward` changes.
+        // Save this sysctl too: the kernel overwrites it whenever `ip_forward` changes.
         const REDIRECTS: &str = "ipv4/conf/all/accept_redirects";
         previous.insert(REDIRECTS.to_owned(), read(REDIRECTS)?);
         return Ok(previous);

@@ -1,4 +1,5 @@
-//! Gives the shared link its MAC address, IP addresses and routes, and removes any others.
+//! Configures the shared link, the TAP between heddle and the host's kernel: sets its MAC address,
+//! IP addresses and routes, and removes any others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! Which networks stay on the shared link after an upgrade from 147231e or 713f164, so that the rules which an
-//! administrator has written for that link keep protecting them.
+//! Decides which networks keep using the single TAP `heddle-out` (the shared link) after an upgrade from release
+//! 147231e or 713f164, so that the administrator's firewall rules for that device keep protecting them.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +7,18 @@ use config::{Firewall, Outside};
 
 use crate::firewall::{MappedPort, shared_link_rules};
 
-/// The networks of an earlier release, until a decision about them is stored.
+/// The networks created by an earlier release, for which no decision to migrate to per-network devices is stored yet.
 #[derive(Debug, Default)]
 pub(crate) struct PendingMigration {
     pub networks: BTreeSet<String>,
-    /// Whether that release ran before the last boot. The administrator's rules may not be loaded yet.
+    /// Whether the earlier release last ran before the current boot. The administrator's firewall rules may not be loaded yet.
     pub is_of_earlier_boot: bool,
     /// Whether there is no `host.json`, as after release 147231e.
     pub has_no_record: bool,
 }
 
-/// Returns whether `networks` must stay on the shared link, and logs why. With `needs_reload` they always do.
+/// Returns whether `networks` must keep using the shared TAP instead of their own devices, and logs
+/// why. With `needs_reload` they always must.
 pub(crate) fn keeps_shared_link(
     networks: &BTreeSet<String>,
     outside: &Outside,

@@ -20,7 +20,7 @@ pub struct Networks {
     pub forwards: Vec<Forward>,
 }
 
-/// The device by which the host is in a network: its TAP, or the Linux bridge that has the TAP as a port.
+/// The host's interface in a network: the network's TAP, or the Linux bridge that has this TAP as a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NetworkDevice {
@@ -30,7 +30,7 @@ pub struct NetworkDevice {
     pub mac: MacAddr,
     /// The gateway's address in each subnet that the host has a route to.
     pub addresses: Vec<IpNet>,
-    /// Whether the host reaches endpoints by it. Otherwise it uses the shared link, or has no route.
+    /// Whether the host reaches the network's endpoints through this device. Otherwise it uses the shared TAP, or has no route.
     pub is_on_link: bool,
     /// Whether it is a Linux bridge.
     pub is_bridge: bool,
@@ -46,11 +46,11 @@ pub struct NetworkDevice {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Forward {
-    /// The ports, and their placeholder addresses behind the shared link.
+    /// The published ports, with the placeholder DNAT addresses that are routed to heddle's shared TAP.
     pub publication: Publication,
     /// For each IP version with DNAT: the target of the first port.
     pub sockets: Vec<SocketAddr>,
-    /// For each IP version without DNAT: the socket that external hosts reach by a route instead.
+    /// For each IP version without DNAT: the address and port that external hosts reach directly, by routing.
     pub routed: Vec<SocketAddr>,
 }
 

@@ -19,13 +19,14 @@ const FILE_NAME: &str = "host.json";
 pub(crate) struct Record {
     /// The boot ID and the network namespace.
     scope: String,
-    /// The device after which the guard table is named, if that table is installed.
+    /// The device name from which the nftables table that restricts forwarding takes its name, if that table is installed.
     pub guarded: Option<String>,
     /// The previous values of the sysctls that heddle changed.
     pub previous: SavedSysctls,
     /// The subnets with a route, and their networks.
     pub routed: BTreeMap<IpNet, String>,
-    /// The networks that stay on the shared link, also after a boot. `None` in the record of an earlier release.
+    /// The networks that keep using the shared TAP instead of their own devices, even after a
+    /// reboot. `None` in a file written by an earlier release.
     pub shared: Option<BTreeSet<String>>,
 }
 

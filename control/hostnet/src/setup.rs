@@ -1,4 +1,4 @@
-//! The desired state of the shared link, and of what all networks have in common.
+//! The desired host configuration that all networks have in common, including the shared link: heddle's TAP to the host's kernel.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -46,7 +46,7 @@ pub struct Transit {
     pub host: IpNet,
     /// heddle's address: the next hop, and the source of packets after heddle's own SNAT.
     pub heddle: IpAddr,
-    /// The address that backends see for clients on this host whose own address is unusable.
+    /// The source address that backends see for a client on this host whose own address is not routable, such as 127.0.0.1.
     pub client: IpAddr,
     /// Whether endpoints reach external hosts.
     pub has_egress: bool,
@@ -83,7 +83,7 @@ pub struct Publication {
     pub ports: RangeInclusive<u16>,
     /// The host address of the ports. An unspecified address means all of its IP version, and `None` means all.
     pub address: Option<IpAddr>,
-    /// The placeholder address for each IP version that the backends have.
+    /// The placeholder DNAT address, which is routed to heddle, for each IP version that the backends have.
     pub targets: Vec<IpAddr>,
 }
 
@@ -98,7 +98,7 @@ impl Setup {
             || self.publications.iter().any(is_reachable)
     }
 
-    /// The placeholders of all published ports.
+    /// The placeholder DNAT addresses of all published ports.
     pub(crate) fn targets(&self) -> BTreeSet<IpAddr> {
         self.publications.iter().flat_map(|publication| &publication.targets).copied().collect()
     }
@@ -107,7 +107,7 @@ impl Setup {
         self.transits.iter().find(|transit| transit.heddle.is_ipv4() == is_v4)
     }
 
-    /// The placeholder for a new connection to a local address.
+    /// The placeholder address to which a new connection to the local address `to` is DNATed.
     pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
         let publications = self.matching(&self.publications, protocol, to);
         let mut targets = publications.flat_map(Publication::dnat_targets);

@@ -158,7 +158,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         preceding.last().is_some_and(|subnet| subnet.contains(&address))
     }
 
-    /// Whether external hosts reach an address without NAT. Conntrack may then have picked up a reply first.
+    /// Whether external hosts reach an address without NAT. If so, conntrack may have seen a reply as a flow's first packet.
     fn is_open(&self, address: IpAddr) -> bool {
         let device = self.networks.device_of(address);
         device.is_some_and(|device| device.routing.mode(address.is_ipv4()) != GatewayMode::Nat)

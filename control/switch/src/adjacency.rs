@@ -33,18 +33,17 @@ pub struct PeerPaths {
     pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
-    /// The networks whose routes lead to the shared link although they have a host port.
+    /// The networks that the host routes through the shared TAP, although they have a TAP of their own.
     pub(crate) shared_networks: Arc<BTreeSet<String>>,
     /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
     negotiated: BTreeMap<PortId, NegotiatedSas>,
-    /// The first IVs of static keys that the old process of a hot restart used, until their SAs
-    /// exist.
+    /// The initial IVs that the old process of a hot restart used for static keys. They are kept until those SAs are installed.
     inherited_ivs: InitialIvs,
 }
 
-/// First IVs with their keys, by peer and SPI.
+/// The initial ESP IV of each static key, with the key, by peer and SPI.
 pub type InitialIvs = BTreeMap<(PortId, Spi), (KeyMaterial, u64)>;
 
 /// The peers whose next hops, path MTU or SAs have changed.
@@ -57,7 +56,7 @@ pub enum Rerouted {
 }
 
 impl PeerPaths {
-    /// Switches to next hops that heddle resolves, starting with none.
+    /// Switches from kernel routing to next hops that heddle resolves itself, and clears the known next hops.
     pub fn forget_hops(&mut self) {
         self.hops = Some(BTreeMap::new());
     }
@@ -77,7 +76,7 @@ impl PeerPaths {
         self.external_hops.as_ref()
     }
 
-    /// Paths with a dummy SA for every peer, for dry runs without a running daemon.
+    /// Peer state with a dummy SA for every peer, for simulating packets without a running daemon.
     pub fn planned(model: &Model) -> Self {
         let end = || {
             let end = Outbound::new(Spi::new(esp::FIRST_SPI)?, dummy_key(Cipher::Aes128Gcm)?, 0);
@@ -165,9 +164,8 @@ impl PeerPaths {
         Rerouted::Peers(by_peer.into_keys().collect())
     }
 
-    /// Makes static keys reuse the first IVs of the old process. Pass only those of SAs that are
-    /// [taken over](SaEnd::take_over): any other would repeat an IV. Call
-    /// [`forget_vectors`](Self::forget_vectors) afterwards.
+    /// Makes static keys reuse the initial IVs of the old process in a hot restart. Pass only the IVs of SAs whose sequence numbers are
+    /// [taken over](SaEnd::take_over): any other SA would repeat an IV. Call [`forget_vectors`](Self::forget_vectors) afterwards.
     pub fn keep_vectors(&mut self, inherited_ivs: InitialIvs) {
         self.inherited_ivs = inherited_ivs;
     }
@@ -260,7 +258,7 @@ fn dummy_key(cipher: Cipher) -> Option<Key> {
 }
 
 impl Rerouted {
-    /// The union of both sets.
+    /// The union of two sets of changed peers.
     #[must_use]
     pub fn and(self, others: Self) -> Self {
         match (self, others) {

@@ -186,7 +186,8 @@ impl Switch {
     }
 }
 
-/// Remotes and services do not affect ports. A peer's first or last remote also changes the peer.
+/// Whether the changes can affect ports. Changes of remote endpoints and services cannot; adding a
+/// peer's first remote endpoint, or removing its last, comes with a separate change of the peer.
 fn concerns_ports(changes: &[Change]) -> bool {
     changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service())
 }

@@ -26,7 +26,7 @@ pub(crate) struct BackendHealth {
     remote_failures: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
     /// The host stack's port that runs each service's checks.
     check_ports: BTreeMap<String, PortId>,
-    /// The services that are about to be removed, whose backends stay out.
+    /// The services that are about to be removed. Their backends stay out of service whatever the checks report.
     pub(crate) closed: BTreeSet<String>,
 }
 

@@ -34,7 +34,7 @@ pub use services::NextServices;
 pub(crate) use services::{close_lost_ports, loses_ports};
 pub use snooping::apply as listen;
 
-/// Ports whose numbers differ by a multiple of this share one [`SENDER_LIMIT`].
+/// The number of rate limiters for packets to the gateway. Ports whose numbers are equal modulo this share one [`SENDER_LIMIT`].
 const SENDER_BUCKETS: usize = 128;
 
 /// Compiles the tables of a whole model. `seed` must be random: see
@@ -118,8 +118,8 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
     tables
 }
 
-/// Tables for a dry run of the model that is published as `live`. They share with `live` only state
-/// that the pipeline never writes. `paths` must be a [`rehearsal`](PeerPaths::rehearsal).
+/// Compiles tables for simulating packets against the model whose published tables are `live`. They share with `live`
+/// only state that the pipeline never writes. `paths` must be a [copy with dummy keys](PeerPaths::rehearsal).
 pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     let mut tables = compile_all(model, paths, seed);
     (tables.groups, tables.crowding) = (live.groups.clone(), Arc::clone(&live.crowding));
@@ -291,7 +291,7 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
         mtu: spec.mtu,
         vlan: network.vlan,
         identity: spec.anti_spoof.then(|| Arc::new(identity())),
-        // The shared link has one known MAC address, and learned entries would need ageing.
+        // No MAC learning on heddle's TAP to the host: it has one known MAC address, and learned entries would need ageing.
         learns: !spec.anti_spoof && spec.name != OUTSIDE,
         bars: if spec.isolated { Bars::ISOLATED } else { Bars::NONE },
         mac_limit: spec.mac_limit,
@@ -301,7 +301,7 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
     }
 }
 
-/// The row of a host port. It learns the MAC addresses behind a Linux bridge, as an uplink does.
+/// The table row of the TAP that connects a network to the host. Like an uplink, it learns the MAC addresses behind a Linux bridge.
 fn host_port_row(network: &Network, endpoint: &Endpoint) -> Port {
     Port {
         identity: None,
@@ -338,8 +338,8 @@ fn remove_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     overlay::remove_station(tables, model, station, &endpoint.addresses, endpoint.id);
 }
 
-/// Also rewrites the rows of the network's endpoints, which have its settings, and those of its
-/// peers, which have its VNI and encryption flag.
+/// Updates a network's table rows. It also rewrites the rows of the network's endpoints, which copy
+/// its settings, and the rows of its peers, which copy its VNI and encryption flag.
 fn change_network(
     tables: &mut Tables,
     model: &Model,

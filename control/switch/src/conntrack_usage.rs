@@ -35,7 +35,7 @@ pub(crate) struct ConntrackUsage {
 #[derive(Default)]
 struct TopTalker {
     largest: u64,
-    /// The number of entries created up to that count.
+    /// The total number of entries ever created in the table when `largest` was measured.
     created: u64,
 }
 

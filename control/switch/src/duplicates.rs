@@ -192,7 +192,7 @@ impl Row {
 }
 
 impl MacLocation {
-    /// The name without its kind.
+    /// The name of the endpoint, uplink or peer, without a word for its type.
     pub fn name(&self) -> &str {
         match self {
             Self::Endpoint(name) | Self::Uplink(name) | Self::Peer(name) => name,

@@ -37,8 +37,8 @@ impl Switch {
         saved_counters::restore(&mut self.plane, &mut self.ports, counted);
     }
 
-    /// Takes over the offloaded flows once the old process has stopped its sweeper for good, and
-    /// revokes those that this process forwards differently.
+    /// Takes over the offloaded flows once the old process no longer maintains them, and revokes
+    /// those that this process would forward differently.
     pub fn adopt_flows(&mut self) -> Result<(), SwitchError> {
         Ok(self.plane.update_offload(&mut self.ports, false)?)
     }

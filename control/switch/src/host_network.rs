@@ -24,7 +24,7 @@ use crate::host_routes::HostRoutes;
 use crate::plane::{Device, Plane, Port, Ports, PublishedPort};
 use crate::{Switch, SwitchError, compile};
 
-/// Interval at which ports that are kept from AF_XDP are checked again.
+/// How often to check whether published ports that still have kernel connections can be redirected to AF_XDP.
 const BYPASS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The host's side of egress and of published ports.
@@ -35,7 +35,7 @@ pub struct HostNetwork {
     pub(crate) host: Host,
     /// The state of the devices at the last update.
     devices: HostDevices,
-    /// Whether this process has decided which networks stay on the shared link.
+    /// Whether this process has decided which networks keep using the shared TAP instead of their own devices.
     is_reviewed: bool,
     /// When to check again for published ports that AF_XDP can redirect.
     next_bypass: Option<Instant>,
@@ -43,9 +43,9 @@ pub struct HostNetwork {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct HostDevices {
-    /// Whether the shared link's device is open.
+    /// Whether the shared TAP between heddle and the host's kernel is open.
     has_link: bool,
-    /// The number of host ports whose device is open.
+    /// The number of per-network TAPs to the host that are open.
     host_ports: usize,
     uses_xdp: bool,
 }
@@ -70,17 +70,17 @@ impl HostNetwork {
         self.host.setup()
     }
 
-    /// The networks' devices and the targets of published ports in that setup.
+    /// The per-network devices and the DNAT targets of published ports that are applied to the kernel.
     pub fn networks(&self) -> &Networks {
         self.host.networks()
     }
 
-    /// The networks of an earlier release that are still on the shared link.
+    /// The networks created by an earlier release that still reach the host through the shared TAP, not a device of their own.
     pub fn shared_networks(&self) -> &BTreeSet<String> {
         self.host.shared_networks()
     }
 
-    /// Records that a previous process used the shared link for the networks of the first model.
+    /// Records that the previous process routed the networks of `model` through the shared TAP.
     pub fn inherit(&mut self, model: &Model) {
         let networks = setup::candidates(model).into_iter().map(|candidate| candidate.network);
         self.host.inherit_networks(networks.collect());
@@ -117,7 +117,7 @@ impl HostNetwork {
         }
     }
 
-    /// Reports the addresses that lose their endpoint, and then those that get one.
+    /// Tells the conntrack cleanup which addresses endpoints have released, and then which addresses they are about to use.
     fn record_addresses(&mut self, changes: &[Change]) {
         let pairs = || {
             changes.iter().filter_map(|change| match change {
@@ -162,8 +162,8 @@ impl HostNetwork {
 }
 
 impl Switch {
-    /// Moves the networks of an earlier release to their own devices, if no foreign rule depends on the
-    /// shared link. Unless `is_requested`, a process decides this only once.
+    /// Moves the networks of an earlier release from the shared TAP to their own devices, unless another
+    /// program's firewall rule matches that TAP. Without `is_requested`, a process decides this only once.
     pub fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {
         self.host_updater().leave_shared_link(is_requested)
     }
@@ -192,8 +192,8 @@ pub(crate) struct HostUpdater<'a> {
 }
 
 impl HostUpdater<'_> {
-    /// The part of a change that precedes the tables. Routes are chosen first: after a restart, a
-    /// routed connection must not meet heddle's own SNAT.
+    /// Updates the host before the new forwarding tables are published. Routes are chosen first, so
+    /// that after a restart heddle does not apply its own SNAT to an existing routed connection.
     pub(crate) fn begin_change(&mut self, changes: &[Change], model: &Model) {
         // Do this before the routes change: an address is tracked only if its network had the
         // route.
@@ -222,8 +222,7 @@ impl HostUpdater<'_> {
         }
     }
 
-    /// Flushes the kernel's connections of addresses that change owner, before the tables have the
-    /// new owner.
+    /// Deletes the kernel's conntrack entries for addresses that move to another endpoint, before the tables refer to that endpoint.
     pub(crate) fn begin_handover(&mut self, added: &[Change]) {
         let host = &mut self.host_network.host;
         // At startup, a newly created device may replace an endpoint that was removed while heddle
@@ -429,7 +428,7 @@ pub(crate) fn publishes_locally(service: &Service) -> bool {
     service.spec.ports.iter().filter_map(|port| port.published).any(|published| published.is_local)
 }
 
-/// [`HostNetwork::clear`] without a state directory.
+/// Like [`HostNetwork::clear`], for a caller that has no state directory.
 pub fn clear(device: &DeviceLocation) {
     HostNetwork::default().clear(device);
 }

@@ -19,7 +19,7 @@ pub(crate) use bridge::taken_bridges;
 use filters::Filters;
 use macvlan::Macvlans;
 
-/// The bridges and translations that are in place.
+/// The Linux bridges, ipvlan MAC translations and macvlan filters that are installed on the host.
 #[derive(Debug)]
 pub(crate) struct Parents {
     bridges: Bridges,
@@ -47,7 +47,7 @@ impl Parents {
         ports: &Ports,
         has_link_events: bool,
     ) {
-        // The old process of a hot restart may be a release, which has sockets on the bridge itself.
+        // Leave bridges alone during a hot restart: an old process of a released version has sockets on the bridge itself.
         if !plane.is_heir() {
             self.bridges.update(model, has_link_events);
         }

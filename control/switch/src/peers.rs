@@ -67,7 +67,7 @@ impl Switch {
 }
 
 impl PeerTracker {
-    /// Starts a missing prober when the underlay's port opens, since its address is usable then.
+    /// Retries starting the path MTU prober when the underlay's port opens, since the underlay address can be bound then.
     pub(crate) fn retry_prober(&mut self, ports: &Ports, model: &Model) {
         let port = model.underlay.as_ref().and_then(|underlay| ports.port(underlay.id));
         let is_open = port.is_some_and(|port| matches!(port.device, Device::Driven { .. }));
@@ -117,7 +117,8 @@ impl PeerTracker {
         tables.map_or(Ok(()), |tables| Ok(plane.publish(tables)?))
     }
 
-    /// Switches the underlay's backend as direct server return needs. The tables must have the next hops.
+    /// Switches the underlay between UDP sockets and AF_XDP, as direct server return requires. The
+    /// published tables must already have the next hops.
     pub(crate) fn update_underlay(
         &mut self,
         plane: &mut Plane,

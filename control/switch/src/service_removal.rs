@@ -10,12 +10,12 @@ use crate::compile::NextServices;
 use crate::plane::connections::{RESET_TIMEOUT, RETRY_DELAY};
 use crate::{Switch, SwitchError, compile};
 
-/// The TCP connections of closed services.
+/// The aborted TCP connections of services that are about to be removed.
 #[derive(Debug)]
 pub struct AbortedConnections(Vec<(Connection, Phase)>);
 
 impl AbortedConnections {
-    /// The rounds of [`Switch::probe_aborted`], each with the time to wait after it.
+    /// The time to wait after each round of reset probes from [`Switch::probe_aborted`].
     pub const PROBE_DELAYS: [Duration; 2] = [RETRY_DELAY, RESET_TIMEOUT];
 }
 

@@ -41,7 +41,7 @@ struct Record {
     drops: Drops,
     /// A leaky bucket of the drops in [`Drops::sources`], in seconds.
     bucket_secs: u64,
-    /// When drops last counted as the use of another address.
+    /// When the port's drops last indicated that the endpoint uses an address which is not its own.
     last_detection: Option<Tick>,
     is_reported: bool,
 }
@@ -61,7 +61,7 @@ impl Spoofing {
         self.records.values().filter_map(Record::finding)
     }
 
-    /// The findings about endpoints that no earlier call has returned.
+    /// The spoofing endpoints that no earlier call has returned.
     pub fn take_unreported(&mut self) -> Vec<Finding> {
         let unreported = self.records.values_mut().filter(|record| !record.is_reported);
         let take = |record: &mut Record| record.finding().inspect(|_| record.is_reported = true);
@@ -139,7 +139,7 @@ impl Drops {
 
 /// The interval between router solicitations (RFC 4861, section 10).
 const SOLICITATION_SECS: u64 = 4;
-/// The capacity of the leaky bucket, two packets: three within two seconds exceed it.
+/// The capacity of the leaky bucket, in seconds. It holds two dropped packets, so three within two seconds overflow it.
 const BUCKET_SECS: u64 = 2 * SOLICITATION_SECS;
-/// Seconds that a finding is kept after the last drop that counted.
+/// How long an endpoint is reported as spoofing after the last detection, in seconds.
 const FINDING_TTL_SECS: u32 = 3600;

@@ -37,8 +37,8 @@ struct Sum {
     serving_ports: usize,
 }
 
-/// Reads all ports. Once the limit has been exceeded they stay summed, so that the set of series is
-/// stable.
+/// Reads the counters of all ports. Once their number has exceeded the series limit, they stay
+/// summed by network, so that the set of series is stable.
 pub(super) fn read<'p>(
     sums: &mut Option<Sums>,
     model: &Model,

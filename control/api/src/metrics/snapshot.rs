@@ -71,7 +71,7 @@ pub(super) struct Network {
     pub(super) drops: BTreeMap<String, u64>,
 }
 
-/// The slow parts of a snapshot, which the metrics thread completes.
+/// The inputs of the metrics that are too slow to read on the control thread. The metrics thread reads them.
 pub(super) struct DeferredReads {
     /// The conntrack table, unless it has never had an entry.
     connections: Option<(Arc<Table>, Tick)>,
@@ -152,7 +152,7 @@ impl MetricsSnapshot {
 
     fn read_host(&mut self, switch: &Switch) {
         let plane = &switch.plane;
-        // A worker that has exited terminates heddle soon, so an empty list will do.
+        // If a worker has exited, heddle is about to terminate, so reporting no workers is acceptable.
         self.workers = workers::View::of(switch).map(|view| view.workers).unwrap_or_default();
         self.learning = counters::learned(plane.learning());
         self.learned_macs = plane.fdb().len();
@@ -169,7 +169,7 @@ impl MetricsSnapshot {
         members.any(|member| Some(member.host) == self.cluster.host && member.role == Role::Manager)
     }
 
-    /// Adds the slow parts, on the metrics thread.
+    /// Counts the conntrack entries and fetches the pool usage. It runs on the metrics thread, because both are slow.
     pub(super) async fn complete(&mut self, deferred: DeferredReads) {
         if let Some((table, now)) = deferred.connections {
             let entries = table.iter(now).inspect(|(connection, phase)| {

@@ -79,7 +79,7 @@ fn object_routes(kind: Kind) -> Vec<Operation> {
         Operation::new("delete", &item_path, &format!("Remove one {kind}."))
             .errors(&[404, 409, 500, 503]),
     ];
-    // The other kinds are listed by the topic of the same name.
+    // The other kinds of object need no list route here: the `show` topic with the same path lists them.
     if topic.name() != segment {
         operations.push(show_route(topic, &list_path));
     }

@@ -37,7 +37,7 @@ const CREATING_CALLS: &[&str] = &[
     r#"patch services/{s} {"backends": {"e": {"weight": 2}}}"#,
 ];
 
-/// The other calls, except those of topics, in an order in which all succeed.
+/// The remaining API calls, except those of the `show` topics, in an order in which all succeed.
 const SUCCESSFUL_CALLS: &[&str] = &[
     "get endpoints",
     "get remotes?limit=7",

@@ -73,8 +73,8 @@ impl View {
     }
 }
 
-/// The configured entries. Endpoints of trunks are left out, because their addresses are learned.
-/// A remote's port is its peer.
+/// The statically configured MAC entries. Trunk endpoints are left out, because their addresses are
+/// learned. For a remote endpoint, the port shown is its peer host.
 fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let model = switch.inventory.model();
     let entry = |network: &str, mac: MacAddr, port: &str| Station {
@@ -92,7 +92,7 @@ fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     )
 }
 
-/// The learned entries, except those of an earlier port generation, which await removal.
+/// The learned MAC entries, except stale ones from a previous user of the same port number, which await removal.
 fn learned_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let networks = switch.inventory.model().segments();
     let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();

@@ -49,7 +49,7 @@ macro_rules! topics {
             /// Every topic.
             pub const ALL: [Self; 18] = [$(Self::$topic),+];
 
-            /// Its name, on the command line and in the API's paths.
+            /// The topic's name on the command line and in the API's paths.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$topic => stringify!($module),)+

@@ -32,7 +32,7 @@ pub struct Neighbor {
 }
 
 impl View {
-    /// At most `limit` neighbours of the model.
+    /// Builds the view, with at most `limit` IP-to-MAC bindings.
     pub fn of(model: &Model, limit: usize) -> Self {
         let mut neighbors: Vec<_> = bindings(model).take(limit).collect();
         let omitted = bindings(model).count() - neighbors.len();

@@ -91,7 +91,7 @@ impl View {
 }
 
 impl Peer {
-    /// The path's state in the table.
+    /// The text of the table's state column, which describes the path to the peer.
     fn state(&self) -> String {
         let path = match self.path.map(|path| path.state) {
             None => "-",
@@ -105,7 +105,7 @@ impl Peer {
     }
 }
 
-/// The reason why a peer's backends are avoided, if that is one of its tunnels.
+/// A message that names the blocked tunnel protocols, if a blocked tunnel is why load balancing avoids the peer's backends.
 fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
     let tunnels = match avoidance {
         Avoidance::Tunnels { vxlan: true, esp: true } => "VXLAN or ESP",

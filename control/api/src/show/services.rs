@@ -109,14 +109,13 @@ impl View {
         }));
     }
 
-    /// Counts connections, each given by its segment and protocol, service socket and backend
-    /// socket. A published port also answers on addresses that have no row; the first of its rows
-    /// with the backend counts those connections.
+    /// Adds connections to the backends' counts. Each is given by its segment and protocol, service socket and backend socket. A
+    /// connection to a published port at an unlisted host address is counted in that port's first row with the same backend.
     fn count_sockets(
         &mut self,
         connections: impl Iterator<Item = ((SegmentId, u8), SocketAddr, SocketAddr)>,
     ) {
-        // Within a range, the backend's port is at a constant distance from the service's.
+        // In a port range, the offset from the service's port to the backend's port is constant, so it can be part of the key.
         let path = |conntrack_key, service: SocketAddr, backend: SocketAddr| {
             (conntrack_key, backend.ip(), backend.port().wrapping_sub(service.port()))
         };
@@ -271,7 +270,7 @@ impl ViewBuilder<'_> {
         rows
     }
 
-    /// A local program that has one of a listener's published ports.
+    /// The name of a local program that already listens on one of the listener's published ports.
     fn program_at(&self, listener: &service::Listener) -> Option<String> {
         let mut ports = listener.published_ports()?.take(MAX_CHECKED_PORTS);
         let program = ports.find_map(|port| self.switch.ports.program_at(listener.protocol, port));
@@ -299,7 +298,7 @@ impl ViewBuilder<'_> {
             if target.is_none() && self.model.resident(segment, &backend.place).is_some() {
                 return None;
             }
-            // An alias is represented by the endpoints that it selects.
+            // A backend given by a DNS alias gets no row: the endpoints with that alias have their own.
             if target.is_none() && !self.model.with_alias(segment, &backend.place).is_empty() {
                 return None;
             }

@@ -28,7 +28,7 @@ use crate::reconcile::{ClusterHooks, LocalState};
 
 type GrantReceiver = oneshot::Receiver<Result<Grant, GrantError>>;
 
-/// The state of the requests that the daemon sends to the managers on its own.
+/// The allocation requests that the daemon sends to the managers in the background, rather than for an API call.
 #[derive(Default)]
 pub(super) struct AllocationRequests {
     in_flight: Vec<(AllocRequest, PendingGrant, GrantReceiver)>,
@@ -201,11 +201,11 @@ impl AllocationRequests {
         grant_error: &GrantError,
     ) {
         let warning = match (&request, grant_error) {
-            // Another host has created the network first, which is equivalent.
+            // Another host has created the same network first, which has the same effect.
             (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {
                 None
             }
-            // The port went to the cluster with its service.
+            // The port's allocation was transferred to the cluster together with its service, so there is nothing to release.
             (AllocRequest::Unpublish { .. }, GrantError::Refused(AllocError::NotHeld)) => return,
             (
                 AllocRequest::Claim { network, address },
@@ -265,7 +265,7 @@ impl ClusterState {
             } else if !self.shared.is_needed(model, network) {
                 idle.extend(blocks);
             } else {
-                // A block would collide with the addresses that a swarm gives to other hosts.
+                // Lease address blocks only if needed: a block could overlap addresses that Docker swarm assigns on other hosts.
                 let may_lease = blocks.iter().any(|block| block.first != block.last)
                     || allocates_in(model, name);
                 let (missing, surplus) = local_pool::rebalance(ipam, name, &blocks, since_epoch());

@@ -1,4 +1,5 @@
-//! This host's decoded copy of the cluster's catalog, which arrives with the managers' view.
+//! This host's decoded copy of the catalog: the cluster-wide services, swarm node bindings and
+//! network revisions that the managers replicate.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +76,7 @@ impl DefinedService {
         Self { definition, spec: spec.map(|spec| config::Service { name, network, host, ..spec }) }
     }
 
-    /// The keys of `[[service]]`, as they were given.
+    /// The service's definition as JSON, with the `[[service]]` keys that its creator supplied.
     pub(super) fn body(&self) -> Value {
         serde_json::from_str(&self.definition.body).unwrap_or_default()
     }

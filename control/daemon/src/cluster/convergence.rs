@@ -58,7 +58,7 @@ struct PendingProbe {
     next_send: Instant,
 }
 
-/// The state that probes read.
+/// The switch and cluster state that is needed to send and answer reachability probes.
 pub(super) struct ProbeContext<'a> {
     pub(super) switch: &'a Switch,
     pub(super) view: &'a View,
@@ -144,7 +144,7 @@ impl ConvergenceProbes {
         self.next_send = self.pending.values().map(|probe| probe.next_send).min();
     }
 
-    /// The reply to a probe for a local endpoint, or with `is_host` for this host's own record.
+    /// Builds the reply to a reachability probe for `mac`, if that is a local endpoint's address or (`is_host`) this host's own.
     pub(super) fn reply(
         &self,
         context: &ProbeContext<'_>,
@@ -177,7 +177,7 @@ impl ConvergenceProbes {
             (probed_vni, probe.mac) == (vni, mac) && context.is_peer_port(host, reply.from)
         })?;
         self.pending.remove(&key);
-        // The age of an endpoint from before this host joined the network is no convergence time.
+        // Skip endpoints created before this host joined the network: their age does not measure propagation delay.
         let membership_age = self.joined_at.get(&vni).map(Instant::elapsed);
         if let Some(age) = age.filter(|age| membership_age >= Some(*age)) {
             self.delays.truncate(MAX_SAMPLES - 1);

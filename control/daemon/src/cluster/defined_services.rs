@@ -112,8 +112,8 @@ impl ClusterState {
 }
 
 impl RemoteServices {
-    /// Replaces the services that this host has handed over by the cluster's. That takes one plan, so
-    /// their connections continue.
+    /// Replaces each local service that was transferred to the cluster by its cluster-owned
+    /// definition. The replacement is atomic, so connections continue.
     pub(super) fn complete_handovers(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         let services = &local.model().services;
         let local_spec = |name: &String| {
@@ -144,7 +144,7 @@ impl RemoteServices {
     }
 }
 
-/// Whether two specifications of one name describe the same service to its clients.
+/// Whether two service specifications with the same name are equivalent from a client's point of view.
 pub(super) fn is_same_service(first: &config::Service, second: &config::Service) -> bool {
     first.network == second.network && first.vips == second.vips
 }

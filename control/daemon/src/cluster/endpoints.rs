@@ -1,4 +1,4 @@
-//! Turns other hosts' endpoint records into remotes in the local model.
+//! Turns the endpoint records that other hosts publish into remote endpoints in the local model.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni};
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
-/// A full plan costs about one incremental step per this many objects, and at least [`MIN_FULL_PLAN_STEPS`]
-/// steps.
+/// Replanning the whole model costs about as much as one incremental update per this many objects,
+/// and at least as much as [`MIN_FULL_PLAN_STEPS`] updates.
 const OBJECTS_PER_STEP: usize = 100;
 const MIN_FULL_PLAN_STEPS: usize = 16;
 
 /// An endpoint of another host, by its name on that host.
 pub(super) type EndpointKey = (HostId, String);
 
-/// A storage key and its new remote, or `None` to remove it.
+/// A storage key and the remote endpoint to store there, or `None` to remove it.
 type RemoteUpdate = (String, Option<Stored>);
 
-/// The peers and remotes that stand for other members and their endpoints.
+/// The local peer and remote endpoint objects that represent other cluster members and their endpoints.
 #[derive(Debug, Default)]
 pub(super) struct Topology {
     /// The peers created for cluster members, with the bodies that were applied.
@@ -38,8 +38,8 @@ pub(super) struct Topology {
 }
 
 impl Topology {
-    /// Applies the current records of these endpoints as remotes: many with one full plan, few
-    /// incrementally. Either way the tables change once, unless there is a conflict.
+    /// Applies the current records of these remote endpoints: many by replanning the whole model,
+    /// few incrementally. Either way the forwarding tables change once, unless there is a conflict.
     pub(super) fn apply_endpoints(
         &mut self,
         local: &mut LocalState,
@@ -77,8 +77,7 @@ impl Topology {
         }
     }
 
-    /// Applies the remotes that have no conflict, with one full plan. Existing objects keep their
-    /// addresses.
+    /// Applies the remote endpoints that have no conflict, by replanning the whole model once. Existing objects keep their addresses.
     fn apply_remotes_in_bulk(
         local: &mut LocalState,
         state: &mut ClusterState,

@@ -25,7 +25,7 @@ impl ClusterSync {
         let (thread, events, stored) = Thread::start(identity, local.host().state.clone())?;
         (self.state.thread, self.events, self.state.published) = (thread, Some(events), None);
         (self.state.local_model_changed, self.state.probes) = (true, ConvergenceProbes::default());
-        // The managers send a newer view again, but not to a host that was removed meanwhile.
+        // Keep the current view, unless this host was removed from the cluster meanwhile. The managers resend any newer view.
         let view = stored.map(|_| self.state.shared.view.clone());
         self.apply_events(local, [ClusterEvent::Cluster(view.unwrap_or_default())]);
         self.state.report_node_info(local);
@@ -41,7 +41,8 @@ impl ClusterSync {
         (hosts.collect(), self.services.applied_bodies())
     }
 
-    /// Adds exported records, and the remotes and services derived from them, to the first plan.
+    /// Imports other hosts' records from the old process, with the remote endpoints and services
+    /// derived from them, before the initial configuration is applied.
     pub(crate) fn import_records(
         &mut self,
         local: &mut LocalState,

@@ -83,8 +83,8 @@ impl RemoteHosts {
         expired.map(|(host, (reason, _))| (*host, *reason)).collect()
     }
 
-    /// Whether an endpoint gets a remote. A dead host's do only if they are backends, and only
-    /// during its grace period.
+    /// Whether another host's endpoint is added to the local model. The endpoints of a dead host
+    /// are kept only if they are service backends, and only during the host's grace period.
     pub(super) fn is_reachable(
         &self,
         model: &Model,
@@ -103,12 +103,12 @@ impl RemoteHosts {
         !self.is_dead(host) || services.flat_map(|service| service.targets()).any(is_endpoint)
     }
 
-    /// Backends on a dead host get no new connections. Those on a suspect host, and those from the
-    /// cache, get some only if no other backend can.
+    /// The hosts whose backends load balancing avoids. Backends on a dead host get no new connections.
+    /// Backends on a suspect host, or known only from the cache file, get them only as a last resort.
     pub(super) fn hosts_to_avoid(&self, now: Instant) -> impl Iterator<Item = (HostId, Avoidance)> {
         let is_lasting = move |since| now.saturating_duration_since(since) >= SUSPICION_DELAY;
         let suspect = self.suspect_since.iter().filter(move |(_, since)| is_lasting(**since));
-        // A dead host's remotes outlast its grace period by one plan.
+        // Dead hosts are included because their endpoints stay in the model until the first update after the grace period.
         let dead = self.liveness.keys().filter(|host| self.is_dead(**host));
         let hosts = suspect.map(|(host, _)| host).chain(self.grace_periods.keys()).chain(dead);
         hosts.map(|&host| {

@@ -22,7 +22,8 @@ use crate::kind::vni_of;
 /// its connections if the record were withdrawn before the definition has reached them.
 const HANDOVER_OVERLAP: Duration = Duration::from_secs(10);
 
-/// The MAC address in this host's [`host_records`]: locally administered, and unlike the default addresses of endpoints.
+/// The MAC address that represents this host itself in [`host_records`]. It is locally
+/// administered, and its prefix differs from that of endpoints' default addresses.
 pub(super) fn host_mac(Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> MacAddr {
     MacAddr([0x06, a, b, c, d, e])
 }
@@ -53,12 +54,12 @@ pub(super) struct PublishedRecords {
     services: Map<String, Arc<Service>>,
     data: Map<DataKey, String>,
     hosts: Vec<Item>,
-    /// The records of services that were handed over, and when that was.
+    /// The records of services whose ownership has moved to the cluster, each with the time of the transfer.
     handed_over: BTreeMap<String, (Item, Instant)>,
 }
 
 impl PublishedRecords {
-    /// Whether a record is waiting to be withdrawn.
+    /// Whether the record of a service that moved to the cluster is still waiting to be withdrawn.
     pub(super) fn has_handed_over(&self) -> bool {
         !self.handed_over.is_empty()
     }

@@ -15,8 +15,8 @@ use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
 impl Topology {
-    /// Makes the members of a new view peers. They replace peers of the same name, except those of the
-    /// configuration file.
+    /// Creates a peer for each member of a new cluster view. It replaces any peer of the same name,
+    /// unless the configuration file defines that peer.
     pub(super) fn apply_members(
         &mut self,
         local: &mut LocalState,

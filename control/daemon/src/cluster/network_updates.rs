@@ -53,8 +53,8 @@ impl ClusterState {
     }
 }
 
-/// The keys that cannot be updated: the managers' allocations depend on them, or all hosts would
-/// have to change them at the same moment.
+/// The network settings that cannot be updated: the managers' allocations depend on them, or all
+/// hosts would have to change them at the same moment.
 fn fixed_part(network: config::Network) -> impl PartialEq {
     let overlay = network.overlay.map(|overlay| (overlay.vni, overlay.encrypted));
     (network.name, network.driver, network.subnets, network.reserved, overlay)

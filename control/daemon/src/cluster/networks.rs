@@ -78,13 +78,13 @@ impl SharedState {
         unjoined.flat_map(|network| config::Network::from_json(network_body(network))).collect()
     }
 
-    /// The cluster's networks, without the catalog entries that are stored among them.
+    /// The cluster's network definitions, excluding the catalog entries that are encoded as networks in the same list.
     fn networks(&self) -> impl Iterator<Item = &NetworkDefinition> {
         self.view.networks.iter().filter(|network| !CatalogEntry::is_in(network))
     }
 
-    /// Whether this host keeps a network and its address blocks. Services that were created through
-    /// the API count, because any host may create the next one.
+    /// Whether this host must keep a cluster network and its address blocks. A cluster service created through the API
+    /// is reason enough, because any host may have to allocate addresses for the next such service.
     pub(super) fn is_needed(&self, model: &Model, network: &Network) -> bool {
         is_used(model, network)
             || self.catalog.services_in(&network.spec.name).any(|service| service.swarm.is_none())

@@ -59,7 +59,7 @@ struct CacheFile {
 }
 
 impl ClusterSync {
-    /// Adds the cached records to the objects of the first plan.
+    /// Loads the cached records of other hosts, so that they are part of the initial configuration.
     pub(crate) fn load_record_cache(&mut self, local: &mut LocalState) {
         self.record_cache.is_outdated = true;
         if self.state.shared.view.members.is_empty() {

@@ -44,7 +44,7 @@ pub(super) struct RemoteServices {
     failing: BTreeMap<HostId, BTreeSet<(String, BackendTarget)>>,
     /// Keyed by service name.
     applied: BTreeMap<String, config::Service>,
-    /// The logged reason for each excluded service, by its title.
+    /// The logged reason for each service that is not applied because it is invalid or in conflict, by its log label.
     excluded: BTreeMap<String, String>,
     /// The names of services that several hosts define identically.
     duplicates: BTreeSet<String>,
@@ -52,7 +52,7 @@ pub(super) struct RemoteServices {
     pending: BTreeSet<(HostId, String)>,
     /// The services that were last closed for their removal, or for that of ports.
     closed: BTreeSet<String>,
-    /// Those of them whose connections are being reset, with the time of the next step.
+    /// The `closed` services whose connections are still being reset, each with the time at which to continue.
     pub(super) closing: BTreeMap<String, Instant>,
     /// Whether conflicts must be resolved among all services, instead of incrementally.
     needs_full_resolution: bool,
@@ -67,14 +67,14 @@ type AdvertisedServices = BTreeMap<(String, u32), Result<config::Service, String
 #[derive(Default)]
 struct ConflictResolution {
     accepted: BTreeMap<String, config::Service>,
-    /// The reason for each excluded service, by its title.
+    /// The reason for each excluded service, by its log label.
     excluded: BTreeMap<String, String>,
     duplicates: BTreeSet<String>,
     claims: Claims,
 }
 
 impl ConflictResolution {
-    /// Applies a service of an owner, unless it is invalid or conflicts with an earlier one.
+    /// Accepts a service that `owner` advertises, or excludes it if it is invalid or conflicts with an already accepted service.
     fn add(&mut self, name: &str, owner: &str, service: Result<config::Service, String>) {
         match service.and_then(|service| Ok((self.claims.claim(service.clone())?, service))) {
             Ok((true, service)) => _ = self.accepted.insert(name.to_owned(), service),
@@ -122,7 +122,7 @@ impl RemoteServices {
         self.needs_full_resolution |= !self.excluded.is_empty();
     }
 
-    /// The applied services, as an "in use" error would list them.
+    /// The labels of the applied remote services, as [`Error::InUse`] would list them.
     pub(super) fn labels(&self) -> impl Iterator<Item = String> {
         self.applied.keys().map(|name| format!("service `{name}`"))
     }
@@ -281,8 +281,8 @@ impl RemoteServices {
             if !self.closing.is_empty() {
                 return;
             }
-            // Each incremental step takes longer the more services there are. The steps below apply what
-            // this full plan leaves out, and report its errors.
+            // Incremental updates get slower with the number of services, so replan everything at
+            // once. The loop below applies any service that this leaves out, and reports its error.
             let objects = self.objects_for(local, state, local.config());
             if local.replace_objects(state, objects, &[]).is_ok() {
                 self.reload_applied(local.objects());
@@ -417,8 +417,8 @@ impl RemoteServices {
         resolution
     }
 
-    /// The run-time objects to plan with `config`: without the cluster's remotes in networks that
-    /// will not exist, and without its services that would conflict.
+    /// The run-time objects to keep when `config` is reloaded. It omits the cluster's remote
+    /// endpoints in networks that will not exist, and the cluster's services that would conflict.
     pub(super) fn objects_for(
         &self,
         local: &LocalState,
@@ -502,7 +502,7 @@ impl Claims {
         if let Some((vip, owner)) = conflict {
             return Err(format!("its address {vip} is already used by {owner}"));
         }
-        // Listeners of one service must not overlap in the index.
+        // Check the service's own ports against each other too: the index of claimed ports must have no overlaps.
         let mut own_ports = PortClaims::default();
         for &listener in &service.ports {
             let conflict =

@@ -1,4 +1,4 @@
-//! What this host knows of its cluster, and what it publishes there. Planning calls back into it.
+//! This host's knowledge of its cluster, and the records that it publishes there. It implements [`ClusterHooks`] for the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -27,7 +27,7 @@ use crate::kind::{is_remote_change, vni_of};
 use crate::reconcile::records::Table;
 use crate::reconcile::{ClusterHooks, LocalState};
 
-/// The input of the owners that apply the cluster's objects, and the receiver of their effects.
+/// The cluster state that the components which synchronise peers, endpoints, services and allocations all read and update.
 pub(crate) struct ClusterState {
     pub(crate) thread: Thread,
     pub(crate) hosts: RemoteHosts,
@@ -47,7 +47,7 @@ pub(crate) struct ClusterState {
     pub(super) networks_changed: bool,
     /// Whether the local model has changed since the allocations were last reconciled.
     pub(super) local_model_changed: bool,
-    /// The local services that were changed or removed, and that another host's duplicate may replace.
+    /// The names of local services that were changed or removed. Another host's service of the same name may now take their place.
     pub(super) changed_services: Vec<String>,
 }
 
@@ -121,8 +121,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Handles the received probes and answers, and sends the convergence probes that are due.
-    /// Returns the answers to other probes than its own.
+    /// Handles received reachability probes and replies, and sends the probes that are due. Returns
+    /// the replies that match neither a convergence measurement nor a tunnel check.
     pub(super) fn poll_probes(
         &mut self,
         local: &mut LocalState,
@@ -192,9 +192,9 @@ impl ClusterHooks for ClusterState {
             let is_local = !is_remote_change(change);
             self.local_model_changed |= is_local;
             match change {
-                // A new local service can displace an excluded one that kept a third from being applied.
+                // A new local service can override a remote one, and so unblock another remote service that conflicted with it.
                 Change::ServiceAdded(_) if is_local => {}
-                // These free no name, address or port.
+                // Additions free no name, address or port, so they cannot resolve a conflict.
                 Change::EndpointAdded(_) | Change::RemoteAdded(_) | Change::ServiceAdded(_) => {
                     continue;
                 }

@@ -21,14 +21,14 @@ use model::Model;
 pub(super) struct SwarmNode {
     /// The address behind NAT that the swarm advertises for this host.
     address: Option<IpAddr>,
-    /// `host.swarm_setup`, without which the address is not used.
+    /// The setting `host.swarm_setup`. If it is off, the advertised address is ignored.
     is_setup_enabled: bool,
     /// The cluster networks whose addresses the plug-in has reported as assigned by the swarm.
     networks: BTreeSet<String>,
 }
 
 impl SwarmNode {
-    /// The node set-up reports the address again, so an unreadable file is ignored.
+    /// Loads the stored swarm address. An unreadable file is ignored, because the Docker integration reports the address again.
     pub(super) fn load(host: &Host) -> Self {
         let text = fs::read_to_string(host.state.join(ADDRESS_FILE)).ok();
         let address = text.and_then(|text| text.parse().ok());

@@ -88,8 +88,8 @@ impl ClusterSync {
             return Ok(());
         }
         local.edit_records(changes.into_iter().collect())?;
-        // Apply before publishing: this host refuses clients that others send to an unknown
-        // backend.
+        // Apply the tasks locally before publishing them: otherwise other hosts could send clients
+        // to a backend that this host does not know yet, and would refuse.
         self.services.invalidate();
         self.services.apply(local, &mut self.state);
         self.state.publish_records(local);
@@ -132,10 +132,9 @@ impl RemoteHosts {
 }
 
 impl AnnouncedTasks {
-    /// The backends of a service: its announced tasks, and the `defined_backends` that
-    /// no announcement contradicts. A task drains if either source says so, unless the definition's
-    /// `revision` is from before the task: the swarm reuses addresses, and without its leader the
-    /// definition is not updated.
+    /// The backends of a swarm service: the tasks that hosts have announced, and the `defined_backends` that no
+    /// announcement contradicts. A task drains if either source says so, unless the definition's `revision` predates
+    /// the task: swarm reuses addresses, and the definition is not updated while the swarm has no leader.
     pub(super) fn backends(
         &self,
         vni: u32,
@@ -186,5 +185,5 @@ impl AnnouncedTasks {
 }
 
 const MAX_ID_BYTES: usize = 64;
-/// The limit of `[[service]]`.
+/// The maximum number of backends that a `[[service]]` may have.
 const MAX_BACKENDS: usize = 1000;

@@ -29,7 +29,7 @@ impl TestDaemon {
         node
     }
 
-    /// A view of the members `host-N` at 192.0.2.N, with protocol version 1. This is the first of them.
+    /// A cluster view with the members `host-N` at 192.0.2.N and protocol version 1. The daemon under test is the first of `hosts`.
     pub(super) fn view(&self, hosts: &[u8]) -> View {
         let member = |&number: &u8| {
             let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));

@@ -335,7 +335,7 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     };
     let bulk_time = time(&mut node, event(2, 200));
     assert_eq!(count(&node), per_host + 198 - 1);
-    // The fastest of several: on a busy machine, preemption can lengthen any of them.
+    // Take the fastest of several runs, since preemption on a busy machine can slow any single run.
     let removal = |_| {
         node.daemon.follow_cluster([event(2, 200)]);
         time(&mut node, event(2, 199))

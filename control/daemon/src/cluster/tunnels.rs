@@ -21,7 +21,7 @@ use switch::Switch;
 use super::hosts::RemoteHosts;
 use crate::path_probes::{egress, tunnel_total};
 
-/// The protocol version of the members that answer probes in every case. Others are not probed.
+/// The lowest cluster protocol version whose hosts always answer tunnel probes. Older hosts are not probed.
 const MIN_PEER_VERSION: u32 = 2;
 /// A tunnel is blocked when the probes of this many consecutive ticks are lost.
 const MAX_LOST_ROUNDS: u32 = 3;

@@ -36,13 +36,13 @@ pub(super) enum HandoffMessage {
     Hello {
         version: String,
         pid: u32,
-        /// Whether it answers a commit with `FlowsAdopted`. The releases do not.
+        /// Whether the new process answers the commit message with `FlowsAdopted`. Released versions do not.
         #[serde(default)]
         adopts_flows: bool,
     },
     /// The new process has imported the state, and its workers are paused.
     Ready {
-        /// One message for each piece of state that was reinitialized instead.
+        /// One warning for each piece of state that was reinitialized instead of taken over.
         #[serde(rename = "anew")]
         reinitialized: Vec<String>,
     },

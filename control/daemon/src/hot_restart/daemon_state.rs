@@ -18,7 +18,7 @@ use crate::handoff::{FixedSettings, HandoffState};
 use crate::keys::keying_spec;
 use crate::reconcile::LocalState;
 
-/// Moves state out of, or into, the two owners that a hot restart affects.
+/// Exports or imports the local and the cluster state during a hot restart.
 pub(crate) struct StateTransfer<'a> {
     pub(crate) local: &'a mut LocalState,
     pub(crate) cluster: &'a mut ClusterSync,
@@ -72,7 +72,7 @@ impl StateTransfer<'_> {
         Ok(())
     }
 
-    /// Installs the old process's SAs. Returns this process's end of each one that has the same key.
+    /// Installs the old process's SAs. For each of `sas`, returns the installed SA if it has the same key.
     pub(crate) fn import_sas(self, sas: &[HandoffSa]) -> Result<Vec<Option<SaEnd>>, Error> {
         // Only peers that still share an encrypted network keep their negotiated SAs.
         let peers = keying_spec(self.local.config(), self.local.switch()).peers;

@@ -48,7 +48,7 @@ impl OldProcess {
             old_process.refuse(&error);
             return Err(error);
         }
-        // Releases up to 0.2.0 do not check this themselves.
+        // An old process with PID 1 cannot be replaced, and releases up to 0.2.0 do not check for that themselves.
         if std::os::unix::process::parent_id() == 1 {
             old_process.refuse(&INIT_PROCESS_REFUSAL);
             return Err(Error::Refused(INIT_PROCESS_REFUSAL.to_owned()));

@@ -88,7 +88,7 @@ fn transfer_state(
     let HandoffMessage::Ready { reinitialized } = message else { return Err(Error::Confused) };
     let plane = &daemon.switch().plane;
     let (pause, sa_counters) = plane.urgently(|| switch_over(plane, &sa_ends, new_process))??;
-    // If this message is lost, the new process has exited or counts from zero.
+    // A send error is ignored: either the new process has exited, or its port counters start from zero.
     let port_counters = serde_json::to_vec(&daemon.switch().counted()).map_err(io::Error::from)?;
     let _ = new_process.channel.send_bytes(&port_counters);
     if let Some(status) = new_process.wait_for_exit(ROLLBACK_WINDOW) {
@@ -217,7 +217,7 @@ impl NewProcess {
     /// exits, which the new process waits for.
     fn commit(mut self) -> u32 {
         if self.adopts_flows {
-            // A failure shows in the reply.
+            // A send error is ignored here, because receiving the reply then fails too.
             let _ = self.channel.send_bytes(&[]);
             if let Err(error) = self.receive_message(READY_TIMEOUT) {
                 tracing::warn!(%error, "hot restart: the new process has not confirmed its flows");

@@ -15,7 +15,7 @@ use crate::Error;
 use crate::kind::{is_caused_by, is_remote_change};
 use crate::port_conflicts::is_unused;
 
-/// A plan of all objects, with their uniqueness index and the objects that it leaves out.
+/// A plan for the whole model, with the validator's index of its objects and the objects that had to be skipped.
 pub(super) struct FullPlan {
     pub(super) plan: Plan,
     pub(super) validator: ObjectValidator,
@@ -28,7 +28,8 @@ impl LocalState {
         self.write(&records, Vec::new())
     }
 
-    /// Plans a file and `objects`. Only objects that are already skipped may be skipped.
+    /// Plans a configuration file together with the run-time `objects`. It fails if an object that
+    /// is currently applied would have to be skipped for lack of resources.
     pub(super) fn plan_all<'o>(
         &self,
         cluster: &impl ClusterHooks,
@@ -162,7 +163,7 @@ impl LocalState {
         Ok(())
     }
 
-    /// Stores records and edits, and deletes the records of departing devices that are gone.
+    /// Stores IPAM records and object edits, and deletes the stored records of devices whose removal has finished.
     pub(super) fn write(
         &mut self,
         records: &[ipam::Record],

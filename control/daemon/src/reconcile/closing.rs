@@ -10,7 +10,7 @@ use switch::compile::NextServices;
 
 use super::LocalState;
 
-/// Services that were closed together.
+/// Services that began to refuse new connections at the same time, and the progress of resetting their existing ones.
 pub(super) struct ClosedServices {
     names: BTreeSet<String>,
     aborted: AbortedConnections,
@@ -28,7 +28,7 @@ impl LocalState {
         open.retain(|name, _| !self.closed.iter().any(|closed| closed.names.contains(name)));
         let result = self.switch.close_services(&open);
         let now = Instant::now();
-        // After an error, the removal fails too.
+        // An error is not returned here, because the removal of the services will then fail too.
         if let Ok(aborted) = self.exit_on_error(result) {
             let names = open.into_keys().collect();
             self.closed.push(ClosedServices { names, aborted, rounds: 0, due: Some(now) });

@@ -23,7 +23,7 @@ impl LocalState {
         if let Some(step) = kind.step(self.object(kind, key), new.as_ref())
             && self.skipped.iter().all(Skipped::is_for_good)
         {
-            // A step takes constant time. There is none for an object that others depend on.
+            // An incremental update takes constant time. Objects that others depend on always need a full plan.
             self.validator.step(&step).map_err(|problems| conflict(kind, key, problems))?;
             let edits = edits(kind, key, new.as_ref());
             let plan = self.switch.step(&step).map_err(Error::Plan);
@@ -38,7 +38,7 @@ impl LocalState {
         }
         let FullPlan { plan, validator, skipped } =
             self.plan_replacement(cluster, kind, key, new.as_ref())?;
-        // The object may have been skipped together with one that was already skipped.
+        // The plan may have left the object out because it depends on another object that was already skipped.
         if new.as_ref().is_some_and(|object| !is_planned(&plan, kind, object)) {
             return Err(Error::NotFound { kind, name: key.to_owned() });
         }
@@ -48,8 +48,8 @@ impl LocalState {
         Ok(())
     }
 
-    /// Applies changes to cluster remotes in one table update. Those that have no incremental plan
-    /// are omitted: [`set_object`](Self::set_object) applies them or reports their errors.
+    /// Applies changes to the cluster's remote endpoints in one table update. Changes that cannot be planned
+    /// incrementally are omitted: [`set_object`](Self::set_object) applies them or reports their errors.
     pub(crate) fn set_remotes(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -123,8 +123,8 @@ impl LocalState {
         full.skipped.iter().find_map(|skipped| self.new_conflict(skipped)).map_or(Ok(full), Err)
     }
 
-    /// The error for a conflict of an object that was not skipped before. An object that the file
-    /// overrides is no error.
+    /// The error to report if `skipped` is a conflict that did not exist before this change. An
+    /// object that the configuration file overrides is not an error.
     fn new_conflict(&self, skipped: &Skipped) -> Option<Error> {
         let Skipped::Clash { name, problem } = skipped else { return None };
         let is_same =

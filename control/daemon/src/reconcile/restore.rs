@@ -21,7 +21,7 @@ use crate::keys::KeyExchange;
 use crate::{Error, Kind, kind};
 
 impl LocalState {
-    /// Nothing is applied until [`restore`](Self::restore).
+    /// Creates the state from the stored objects. Nothing is applied to the switch until [`restore`](Self::restore).
     pub(crate) fn new(
         config: Config,
         routings: Routings,

@@ -14,9 +14,9 @@ use crate::{Networks, Setup, Transit};
 /// The traffic that other firewalls have to forward.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Access {
-    /// The name of the shared link.
+    /// The name of the shared link, the TAP between heddle and the host's kernel that all networks can use.
     pub device: String,
-    /// The subnets behind it. They determine the IP versions that get allow rules.
+    /// The subnets routed through that device. They determine the IP versions that get allow rules.
     pub subnets: Vec<IpNet>,
     /// The kinds of traffic that are in use. A rule that blocks one of them is logged.
     pub traffic: Vec<Traffic>,
@@ -72,7 +72,8 @@ impl Access {
     }
 }
 
-/// The routed subnets of a transit's IP version. Without any, the kernel sees only heddle's address.
+/// The source subnets that the kernel sees from heddle in the IP version of `transit`: the routed
+/// subnets, or else only heddle's own SNAT address.
 fn sources(setup: &Setup, transit: &Transit) -> Vec<IpNet> {
     let subnets = setup.subnets.iter().filter(|subnet| !subnet.is_internal);
     let subnets = subnets.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());

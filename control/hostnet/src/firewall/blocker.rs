@@ -10,14 +10,14 @@ use super::packet::{Connection, Original, Packet, Version};
 use super::ruleset::Table;
 use super::stage::Stage;
 
-/// The verdict of foreign rules for a packet.
+/// The verdict of other programs' firewall rules for a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// No rule drops it.
+    /// No rule drops the packet.
     Passes,
-    /// It is dropped or rejected.
+    /// The packet is dropped or rejected.
     Blocked(Blocker),
-    /// This rule drops it or not, depending on a match that cannot be evaluated.
+    /// This rule may drop the packet, depending on a match that cannot be evaluated.
     Unknown(Blocker),
 }
 
@@ -41,7 +41,7 @@ impl Blocker {
         Some(self.fix.as_str()).filter(|fix| !fix.is_empty())
     }
 
-    /// Identifies a rule, or a chain's policy, without a fix.
+    /// A blocker that names a rule, or a chain's policy, and has no suggested command yet.
     pub(super) fn at(table: &Table, chain: &str, rule: Option<u64>) -> Self {
         let version = table.version.unwrap_or(Version::V4);
         let (kind, rule_label) = match table.iptables {
@@ -91,7 +91,7 @@ fn family(table: &Table) -> &'static str {
 
 /// The packets that a suggested rule accepts.
 enum Scope {
-    /// All from the input device.
+    /// All packets from the input device.
     Input,
     /// Packets for the host's port or protocol.
     Service,
@@ -160,7 +160,8 @@ fn nft_match(packet: &Packet, stage: &Stage) -> String {
     }
 }
 
-/// `None` if the administrator has blocked the packet by a rich rule, or has chosen the device's zone.
+/// The `firewall-cmd` command that allows the packet. `None` if the administrator has blocked it by
+/// a rich rule, or has chosen the device's zone.
 fn firewalld_fix(table: &Table, chain: &str, packet: &Packet) -> Option<String> {
     if ["_pre", "_deny", "_post"].iter().any(|suffix| chain.ends_with(suffix)) {
         return None;

@@ -49,13 +49,13 @@ impl Table {
             evaluation.base_chain(name, chain.drops)
         };
         let certain_stage = stage(false);
-        // The listing lacks the chain's type, and a NAT chain sees no replies.
+        // A NAT chain sees no replies. The rule listing lacks the chain's type, so infer it from the priority and the actions.
         let may_be_skipped = packet.connection == Connection::Reply
             && (certain_stage.is_at_nat()
                 || chain.rules.iter().any(|rule| rule.action == Action::Translate));
         match run(&certain_stage) {
             Outcome::Blocked(blocker) if may_be_skipped => Outcome::Unknown(blocker),
-            // Rules for other addresses than the host's, such as Docker's in `raw`, do not apply.
+            // Retry with the packet's probable destination: rules for other addresses, such as Docker's in `raw`, then do not match.
             Outcome::Unknown(_)
                 if matches!(hook, Hook::Prerouting) && run(&stage(true)) == Outcome::Passes =>
             {
@@ -79,7 +79,7 @@ struct Evaluation<'a> {
 struct Verdicts<'a> {
     accepts: bool,
     returns: bool,
-    /// The chain and number of the last rule that can drop it; no number for a policy.
+    /// The chain and number of the last rule that can drop the packet. The number is `None` for a chain's policy.
     drops: Option<(&'a str, Option<u64>)>,
 }
 

@@ -12,8 +12,8 @@ use super::Error;
 use super::program::{Program, ProgramError};
 use super::ruleset::Ruleset;
 
-/// Binds those of `desired_devices` that have no zone, and removes heddle's own bindings of `link` and of other devices. A
-/// final `+` matches any suffix. Returns whether that was necessary.
+/// Binds each of `desired_devices` that has no zone to firewalld's zone `trusted`, and removes the bindings that heddle made for
+/// `link` and for other devices. A final `+` in a name matches any suffix. Returns whether anything had to change.
 pub(super) fn reconcile(
     ruleset: &Ruleset,
     link: &str,
@@ -76,7 +76,7 @@ fn bind(device: &str) -> Result<bool, ProgramError> {
     Ok(true)
 }
 
-/// Keeps a binding that the administrator has changed or made permanent.
+/// Removes the device from the zone `trusted`, unless the administrator has changed the binding or made it permanent.
 fn unbind(device: &str) -> Result<(), ProgramError> {
     let program = Program::find("firewall-cmd")?;
     let zone = |arguments: &[&str]| match program.run(arguments) {

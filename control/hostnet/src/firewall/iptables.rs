@@ -21,8 +21,8 @@ pub(super) enum Allow {
     Within(String),
 }
 
-/// Adds, moves or removes the rules of the instance with the shared link `device` in one table. Returns whether that was
-/// necessary.
+/// Adds, moves or removes this heddle instance's allow rules in one iptables table. `device`, the
+/// instance's TAP to the host, identifies them. Returns whether anything had to change.
 pub(super) fn reconcile(
     table: &Table,
     device: &str,
@@ -40,7 +40,7 @@ pub(super) fn reconcile(
     Ok(!edits.is_empty())
 }
 
-/// Whether it is an allow rule of any instance.
+/// Whether the rule is an allow rule of any heddle instance.
 pub(super) fn is_heddle_rule(rule: &Rule) -> bool {
     rule.comment.as_ref().is_some_and(|text| text.starts_with(COMMENT_PREFIX))
 }
@@ -80,8 +80,8 @@ fn apply(edit: Edit, rule: &str, backend: Backend, version: Version) -> Result<(
     let arguments = |command| -> Vec<&str> {
         ["-w", LOCK_WAIT_SECONDS, command, FORWARD].into_iter().chain(rule.split(' ')).collect()
     };
-    // After `nft -f` of a saved ruleset, a comment may be in a form that only iptables reads. With
-    // iptables 1.8.9 it is lost instead: neither recognises that rule, and a new one is added.
+    // After `nft -f` has restored a saved ruleset, a rule's comment may be in a form that only iptables can read. With iptables
+    // 1.8.9 the comment is lost instead: neither heddle nor iptables recognises the rule, so a new one is added.
     if edit == Edit::Add && program.run(&arguments("-C")).is_ok() {
         return Ok(());
     }

@@ -28,15 +28,15 @@ pub struct Flow {
 /// The path of a packet through the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Onward {
-    /// It is for the host itself, with this outcome in the prerouting and input hooks.
+    /// The packet is for the host itself, with this outcome in the prerouting and input hooks.
     Local(Outcome),
-    /// It is routed.
+    /// The packet is forwarded.
     Forwarded {
         /// The name of the output device.
         device: String,
         /// The outcome in the prerouting, forward and postrouting hooks.
         request: Outcome,
-        /// The outcome for a reply to it.
+        /// The outcome for a reply to the packet.
         reply: Outcome,
     },
     /// The host has no route to the destination.
@@ -51,7 +51,8 @@ impl Flow {
         self.onward_by(device, device)
     }
 
-    /// Like [`Flow::onward`], for a network's device. `link` is the shared link, after which heddle's tables are named.
+    /// Like [`Flow::onward`], for a packet received on a network's own device. `link` is the device
+    /// name from which heddle's nftables tables take their names.
     pub fn onward_by(&self, link: &str, device: &str) -> Result<Onward, Error> {
         let version = Version::of(self.destination);
         let mut packet = self.packet(device);
@@ -80,7 +81,8 @@ impl Flow {
         self.inbound_by(device, device, original)
     }
 
-    /// Like [`Flow::inbound`], for a network's device. `link` is the shared link.
+    /// Like [`Flow::inbound`], for a target behind a network's own device. `link` is the device
+    /// name from which heddle's nftables tables take their names.
     pub fn inbound_by(
         &self,
         link: &str,

@@ -30,20 +30,20 @@ pub struct Packet {
     pub destination_port: Option<u16>,
     /// Its conntrack state.
     pub connection: Connection,
-    /// Its destination address when it arrives.
+    /// The destination address on arrival, before any NAT.
     pub original: Original,
-    /// The subnet of endpoints whose connections it represents.
+    /// The endpoints' subnet, if the packet is a sample of that subnet's traffic.
     pub subnet: Option<IpNet>,
 }
 
 /// The destination address of a packet before DNAT, or before masquerading is reversed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Original {
-    /// It is not translated.
+    /// The destination is not translated.
     Same,
-    /// This address of the host.
+    /// The original destination is this address of the host.
     Known(IpAddr),
-    /// An address of the host, probably this one. A rule for it may block the packet.
+    /// The original destination is an address of the host, probably this one. A rule that matches it may block the packet.
     Probably(Option<IpAddr>),
 }
 
@@ -110,7 +110,7 @@ pub(super) enum Field {
     DestinationType,
     /// The index of the device that has the route to the source. It is taken to be the input device.
     ReverseIndex,
-    /// Whether that route exists.
+    /// Whether the host has a route to the packet's source.
     HasReversePath,
 }
 
@@ -171,7 +171,7 @@ impl Device {
 }
 
 impl Packet {
-    /// A packet for the host of which only the name of the input device is of interest.
+    /// A placeholder packet for the input hook, in which only the input device's name is meaningful.
     pub(super) fn from_device(name: &str) -> Self {
         Self {
             version: Version::V4,

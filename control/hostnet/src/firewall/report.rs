@@ -17,7 +17,8 @@ pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
     inspect_devices(device, &[(device.to_owned(), subnets.to_vec())])
 }
 
-/// Like [`inspect`], for several devices with their subnets. `link` is the shared link.
+/// Like [`inspect`], for several devices with their subnets. `link` is the device name from which
+/// heddle's nftables tables take their names.
 pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<Report, Error> {
     let ruleset = Ruleset::load(link)?;
     let mut auto_ruleset = ruleset.clone();

@@ -29,7 +29,8 @@ pub type MappedPort = (u8, [u16; 2]);
 /// Only this many mapped ports are evaluated, so that thousands of ports do not delay a start.
 const MAX_PORTS: usize = 256;
 
-/// The start of each range of placeholders and of the link's default subnets, with the bytes that identify it.
+/// The address ranges that only the device `heddle-out` uses: the placeholder DNAT targets and its
+/// default subnets. Each is given by its first address and its prefix length in bytes.
 const LINK_ADDRESSES: [(IpAddr, usize); 4] = [
     (IpAddr::V4(Ipv4Addr::new(240, 0, 0, 0)), 1),
     (IpAddr::V4(Ipv4Addr::new(169, 254, 104, 0)), 3),
@@ -37,8 +38,8 @@ const LINK_ADDRESSES: [(IpAddr, usize); 4] = [
     (IpAddr::V6(Ipv6Addr::new(0xfd68, 0x6564, 0x646c, 0x65, 0, 0, 0, 0)), 8),
 ];
 
-/// Reads all tables, and finds the rules for `device` in chains that have none for the devices with `prefix`. For `ports`,
-/// it also finds those that block the host port's number but not the target's.
+/// Finds other programs' rules that match `device`, in chains that have no rule for the per-network devices named with
+/// `prefix`. Also finds rules that block the host port of one of `ports`, but not the port that it is translated to.
 pub fn shared_link_rules(
     device: &str,
     prefix: &str,
@@ -157,7 +158,7 @@ fn link_rules_in_chain(
     link_rules.collect()
 }
 
-/// The zone that the administrator has given the device, unless the networks' devices have one.
+/// Reports a firewalld zone that the administrator has assigned to `device`, unless the per-network devices have a zone too.
 fn link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
     let is_trusted_binding = |rule: &Rule| {
         let mut names = rule.conditions.iter().flat_map(device_names);
@@ -187,8 +188,8 @@ fn has_index(condition: &Condition, index: [u8; 4]) -> bool {
         if index != [0; 4] && ranges.iter().any(|range| *range.start() == index))
 }
 
-/// The range of the shared link that a condition compares the destination with, and nothing else. Filters of unroutable
-/// addresses name 240.0.0.0/4 too, but in a set or as the source.
+/// The entry of [`LINK_ADDRESSES`] that a condition matches, if it compares the destination with
+/// that single range. Bogon filters name 240.0.0.0/4 too, but in a set or as the source.
 fn link_address(condition: &Condition) -> Option<IpAddr> {
     let Condition::Test { field: Field::Network(offset, _), ranges, .. } = condition else {
         return None;

@@ -22,7 +22,8 @@ pub(super) struct Stage {
 }
 
 impl Stage {
-    /// With `assume_probable`, a probable original destination counts as known.
+    /// The packet as a chain of this hook and priority sees it. With `assume_probable`, its
+    /// probable destination before NAT is treated as certain.
     pub(super) fn new(
         routed_packet: &Packet,
         hook: Hook,
@@ -67,7 +68,7 @@ impl Stage {
         !matches!(self.hook, Hook::Prerouting) || self.priority > CONNTRACK_PRIO
     }
 
-    /// Whether `routed_packet` is for a published port, and has its new destination here.
+    /// Whether `routed_packet` is for a published port, and DNAT has already rewritten its destination at this stage.
     pub(super) fn is_after_dnat(&self, routed_packet: &Packet) -> bool {
         routed_packet.connection == Connection::Dnat && self.priority > DNAT_PRIO
     }

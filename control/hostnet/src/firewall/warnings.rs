@@ -18,7 +18,7 @@ pub(super) struct Warnings {
 }
 
 impl Warnings {
-    /// Whether the log has the result of the last evaluation.
+    /// Whether the result of the last evaluation has been logged.
     pub(super) fn is_settled(&self) -> bool {
         self.last_messages == self.logged_messages
     }
@@ -63,7 +63,7 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
     let mut devices: Vec<_> = sample
         .map(|device| (&device.name, device.addresses.iter().map(IpNet::trunc).collect()))
         .collect();
-    // Without a subnet of its own, the shared link has only heddle's address.
+    // Skip a subnet that is only heddle's own address on the shared TAP, if networks have their own devices to evaluate.
     let is_used =
         |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
     devices

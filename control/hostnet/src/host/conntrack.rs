@@ -49,10 +49,10 @@ impl Dumper {
 }
 
 impl Host {
-    /// Ends the connections of an address that an endpoint of `network` no longer has: soon, and at
-    /// the latest when the address is [reused](Host::reuse_address).
+    /// Schedules the deletion of the conntrack entries of an address that an endpoint of `network` has
+    /// released. They are deleted at the latest when the address is [reused](Host::reuse_address).
     pub fn release_address(&mut self, network: &str, address: IpAddr) {
-        // The subnets are disjoint, so only the last one that starts at or before it can have it.
+        // Routed subnets are disjoint, so only the last one that starts at or before the address can contain it.
         let route = self.record.routed.range(..=IpNet::from(address)).next_back();
         if route.is_some_and(|(prefix, owner)| prefix.contains(&address) && owner == network) {
             self.stale.released.insert(address);
@@ -75,7 +75,8 @@ impl Host {
         }
     }
 
-    /// Repeats the deletion after the publication, for connections that the old endpoint has opened meanwhile.
+    /// Deletes the conntrack entries of reassigned addresses again after the new tables are
+    /// published, since the old endpoint may have opened connections meanwhile.
     pub fn end_handover(&mut self) {
         if self.stale.has_reassignment() {
             self.delete_stale(|_| true);

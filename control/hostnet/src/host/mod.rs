@@ -36,12 +36,12 @@ const IP_VERSIONS: [bool; 2] = [true, false];
 /// keep working without the host.
 #[derive(Debug, Default)]
 pub struct Host {
-    /// Where the record is kept; without one it lasts as long as the process.
+    /// The state directory, which holds `host.json`. With `None`, the state is kept only in memory.
     directory: Option<PathBuf>,
     record: Record,
     choice: Choice,
     migration: PendingMigration,
-    /// The networks' devices, whose routes are no conflict.
+    /// The names of the networks' own devices. Routes through them do not count as conflicts.
     bridges: BTreeSet<String>,
     /// `None` while heddle does not own the device.
     setup: Option<Setup>,
@@ -49,7 +49,7 @@ pub struct Host {
     devices: Devices,
     /// The bridges that Docker has rules for.
     docker_bridges: Vec<String>,
-    /// The index of the shared link.
+    /// The ifindex of the shared link, heddle's TAP to the host's kernel.
     index: Option<u32>,
     /// The tables as they were installed, by name.
     tables: BTreeMap<String, Rules>,
@@ -103,21 +103,21 @@ impl Host {
         self.bridges = bridges.into_iter().collect();
     }
 
-    /// The networks of an earlier release that are still on the shared link.
+    /// The networks created by an earlier release that still reach the host through the shared TAP, not a device of their own.
     pub fn shared_networks(&self) -> &BTreeSet<String> {
         self.record.shared.as_ref().unwrap_or(&self.migration.networks)
     }
 
-    /// Sets the networks that an earlier process had on the shared link. Used only if it left no `host.json`.
+    /// Sets the networks that a previous process routed through the shared TAP. Used only if that process left no `host.json`.
     pub fn inherit_networks(&mut self, networks: BTreeSet<String>) {
         if std::mem::take(&mut self.migration.has_no_record) {
             (self.record.shared, self.migration.networks) = (None, networks);
         }
     }
 
-    /// Moves the shared link's networks to their own devices, unless foreign rules depend on that link. After one such
-    /// refusal only `is_requested` moves them, since rules are missing briefly while a firewall reloads.
-    /// Returns whether they moved.
+    /// Moves networks from the shared TAP to their own devices, unless other programs' firewall rules match
+    /// that TAP. Once that has been refused, only a call with `is_requested` moves them, since rules are
+    /// missing briefly while a firewall reloads. Returns whether the networks moved.
     pub fn review_shared(
         &mut self,
         outside: &Outside,
@@ -199,7 +199,7 @@ impl Host {
         std::mem::replace(&mut self.choice, choice).routed != self.choice.routed
     }
 
-    /// Applies a setup, whose device heddle owns, without devices of networks.
+    /// Applies a setup that has no per-network devices. heddle must own the setup's device.
     pub fn apply(&mut self, setup: Setup) {
         let networks = Networks::of(&setup);
         self.apply_with(setup, networks);
@@ -247,8 +247,8 @@ impl Host {
         self.apply_with(setup, networks);
     }
 
-    /// Installs the rules, and ends the connections of ports that are gone. Otherwise their next packets would be
-    /// translated to addresses that lead elsewhere by then.
+    /// Installs the rules for `networks`, and deletes the conntrack entries of published ports that were removed or
+    /// changed. Otherwise their next packets would be translated to addresses that may have been reassigned.
     fn replace_networks(&mut self, networks: Networks) {
         let old_forwards = std::mem::replace(&mut self.networks, networks).forwards;
         let key = |Forward { publication, .. }: &Forward| {
@@ -283,7 +283,7 @@ impl Host {
         }
         self.networks = Networks::default();
         self.configure_link();
-        // The guard needs to know of Docker's bridges for as long as it stays.
+        // While the table that restricts forwarding stays installed, keep watching for Docker's bridges, which it must exempt.
         self.firewalls.follow(self.record.guarded.clone().map(Access::none));
     }
 
@@ -369,7 +369,7 @@ impl Host {
         (self.devices.handle_link_events(&changes.links) || link_changed, routes)
     }
 
-    /// The networks' devices come first, so that an address that leaves the shared link is never missing.
+    /// Configures the per-network devices and then the shared TAP, so that an address that moves between them is never missing.
     fn configure_link(&mut self) {
         let has_rules = self.setup.as_ref().is_some_and(|setup| setup.firewall != Firewall::Off);
         let result = self.devices.configure(&self.networks.devices, has_rules);

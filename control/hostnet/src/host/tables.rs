@@ -33,7 +33,8 @@ impl Host {
         self.report("set up NAT and IP forwarding", result);
     }
 
-    /// Forwarding is never on without the guard: it is disabled first, and enabled last.
+    /// Applies the nftables tables and forwarding sysctls. Forwarding is disabled before, and
+    /// enabled after, the tables change, so it is never on without the table that restricts it.
     fn try_configure_kernel(&mut self) -> Result<(), Error> {
         let old_record = self.record.clone();
         if self.tables.is_empty() {
@@ -41,7 +42,7 @@ impl Host {
             let guard = old_record.guarded.as_ref().map(|device| format!("{device}-guard"));
             let names =
                 guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
-            // The first release used names that nft cannot parse as they were.
+            // The first release did not sanitise table names for nft, so look for both spellings.
             let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
             self.tables.extend(names.map(|name| (name, Rules::default())));
         }

@@ -130,7 +130,7 @@ fn forward(
 ) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
-    // Routes through an endpoint, and with `br_netfilter` the frames of a Linux bridge.
+    // Accept traffic that leaves by the device that it came from: routes via an endpoint, and with `br_netfilter` bridged frames.
     let hairpin_set = names(networks, |device| device.is_bridge || !device.is_isolated);
     let hairpin_set = sets.add("within", Set::DevicePairs(hairpin_set));
     let internal_set =
@@ -143,9 +143,10 @@ fn forward(
     let internal_subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
     let from_subnet = |subnet| Rule::new([input(), Match::Source(prefix(subnet))], Action::Drop);
     rules.extend(internal_subnets.map(|subnet| from_subnet(subnet.prefix)));
-    // A rule with `ct status` never matches an invalid or untracked packet, so this is no exception in the drop rules.
+    // Accept DNATed connections in a rule of their own. As an exception in the drop rules,
+    // `ct status` would keep those rules from matching invalid or untracked packets.
     rules.push(Rule::new([Match::Status(status::DNAT)], Action::Accept));
-    // NAT does not apply to these, so they would leave with a private address.
+    // Drop invalid packets: NAT does not apply to them, so they would leave with a private source address.
     let invalid = || Match::State(state::INVALID);
     rules.push(Rule::new([input(), invalid()], Action::Drop));
     let of_subnets = |(is_v4, set): &(bool, String)| {
@@ -177,7 +178,8 @@ fn forward(
     rules
 }
 
-/// SNAT of packets that leave by the shared link, and of the host's own connections from the health checks' ports.
+/// The SNAT rules for packets that the host sends to heddle's shared TAP, and the rules that keep
+/// the host's own connections off the source ports of heddle's health checks.
 fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let mut rules = Vec::new();
@@ -254,8 +256,8 @@ fn names(networks: &Networks, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<St
     networks.on_link().filter(|device| filter(device)).map(|device| device.name.clone()).collect()
 }
 
-/// The ranges between `bypassed` ports; none if there are no such ports. NAT takes one range and no
-/// exceptions, so a connection is masqueraded within the range of its source port.
+/// The port ranges that masquerading may use: the gaps between the `bypassed` ports, which XDP redirects. Empty if there are no
+/// such ports. NAT takes one range and no exceptions, so a connection is masqueraded within the range of its source port.
 fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16>> {
     bypassed.sort_by_key(|ports| *ports.start());
     let mut cursor = bypassed.first().map(|_| 1_u16);
@@ -275,7 +277,7 @@ fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16
     gaps.into_iter().flat_map(split).flatten().collect()
 }
 
-/// The conditions that a packet comes from the shared link, and that it goes there.
+/// Constructors of the two matches for heddle's shared TAP: as the input device, and as the output device.
 fn shared_link_matches(setup: &Setup) -> (impl Fn() -> Match, impl Fn() -> Match) {
     (|| Match::Input(setup.device.clone()), || Match::Output(setup.device.clone()))
 }

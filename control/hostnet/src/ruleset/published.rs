@@ -48,7 +48,8 @@ impl Published {
         }
         let exemptions: Vec<_> = exempt(setup).collect();
         let bridge_rules = bridged_clients(networks, sets);
-        // The kernel cannot forward these. DNAT precedes the check that drops packets for 127.0.0.1 from a link.
+        // Skip DNAT for loopback destinations and link-local sources, which the kernel cannot
+        // forward. DNAT precedes the check that drops packets for 127.0.0.1 from a link.
         let unroutable = |loopback| {
             [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
                 .map(|condition| Rule::new([condition], Action::Accept))
@@ -88,8 +89,8 @@ impl Published {
         };
         self.prerouting.push(dnat.clone());
         self.output.push(dnat);
-        // A UDP flow from before the rules has a conntrack entry without NAT, until that is deleted. A reply of the
-        // proxy would create it again.
+        // A UDP flow that predates the rules has a conntrack entry without NAT until heddle deletes it. Drop
+        // the flow's packets meanwhile, since a reply from the userland proxy would recreate the entry.
         self.input.extend((protocol == UDP).then(|| Rule::new(conditions, Action::Drop)));
         // Clients on this host appear as the gateway. Connections that another program has DNATed keep their source.
         let masquerade = |client: Option<Match>| {

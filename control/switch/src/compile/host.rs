@@ -1,4 +1,4 @@
-//! Compiles the host's routes: to the networks' host ports, and to the shared link.
+//! Compiles the tables for traffic to and from the host's kernel, through the per-network TAPs and the shared TAP.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub(super) fn put(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     }
 }
 
-/// Maps the gateway's MAC address to the host port, while the host has addresses in the network.
+/// Points the MAC table entry of a network's gateway at the network's TAP to the host, while the host has addresses there.
 fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: HostRoutes<'_>) {
     let Some(key) = Key::new(network.id, network.gateway_mac) else { return };
     let Some(port) = model.host_port(&network.spec.name) else { return };
@@ -59,25 +59,27 @@ pub(crate) fn update_routes(tables: &Tables, model: &Model, paths: &PeerPaths) -
     tables
 }
 
-/// The slot of a published port. Ports with `mode = "host"` may share a number if their addresses differ.
+/// A number that distinguishes published ports by their host address. Ports with `mode = "host"`
+/// may have the same port number if their addresses differ.
 pub(crate) fn slot(published: Published) -> u32 {
     let address = published.address.filter(|_| published.is_local);
     address.map_or(0, |address| Frontend::slot_for(address.into()))
 }
 
-/// The address to which the kernel DNATs the ports of a slot, if the link has this IP version.
+/// The placeholder address to which the kernel DNATs the published ports of a [`slot`]. `None` if
+/// heddle's shared TAP lacks this IP version.
 pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAddr> {
     let subnets = &model.networks.get(OUTSIDE)?.spec.subnets;
     let local = subnets.iter().find(|subnet| subnet.is_v4() == is_v4)?.gateway?;
     Some(Frontend::target(slot, is_v4, local.into()).into())
 }
 
-/// The address by which peers know this host in one IP version: an underlay address, the advertised
-/// one, or an alias. Released versions lack aliases, so one is used only if no address can be.
+/// The address by which peers know this host's published ports in one IP version: an underlay address, the advertised address, or
+/// a synthetic address derived from it. Released versions do not know synthetic addresses, so they are a last resort.
 fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
     let Some(underlay) = &model.underlay else { return Some(Entry { target, address: target }) };
-    // A peer that is known by one address probably knows this host by one.
+    // If any peer is configured with a single address, it probably knows only this host's primary address too.
     let has_one_address = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
     let other_address = underlay.other.filter(|_| !model.peers.values().any(has_one_address));
     let primary_address =

@@ -123,7 +123,7 @@ pub(super) fn remove_peer(tables: &mut Tables, paths: &PeerPaths, peer: &Peer) {
     remove_addresses(tables, peer);
 }
 
-/// Keeps addresses that another peer has taken over.
+/// Removes a peer's addresses from the lookup table, except those that now belong to another peer.
 pub(super) fn remove_addresses(tables: &mut Tables, peer: &Peer) {
     for address in peer.spec.addresses().map(Address::from) {
         if tables.peers.find(address) == Some(peer.id) {
@@ -141,7 +141,7 @@ fn aliases(peer: &Peer) -> impl Iterator<Item = Address> {
     [true, false].into_iter().map(|is_v4| alias(peer.spec.address.into(), is_v4))
 }
 
-/// Keeps a VNI that another network has taken over.
+/// Removes a network's VNI from the lookup table, unless it now belongs to another network.
 pub(super) fn remove_vni(tables: &mut Tables, network: &Network) {
     if network.vni.is_some() && tables.vnis.find(network.vni) == Some(network.id) {
         tables.vnis.remove(network.vni);
@@ -159,7 +159,7 @@ pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote)
     remove_station(tables, model, (remote.segment, remote.mac), &remote.addresses, remote.peer);
 }
 
-/// Removes the entries of a station behind `port`, except those that another endpoint has taken over.
+/// Removes the MAC and neighbour entries of an endpoint behind `port`, except those that now belong to another endpoint.
 pub(super) fn remove_station(
     tables: &mut Tables,
     model: &Model,

@@ -97,7 +97,7 @@ fn reuse_or_create(old_rules: Option<&Arc<Rules>>, rules: Vec<policy::Rule>) -> 
     })
 }
 
-/// The endpoint is the side that its rule leaves out, which gives the direction.
+/// Compiles a rule of an endpoint's ACL. The side that the rule omits (`from` or `to`) is the endpoint itself, which gives the direction.
 fn endpoint_rule(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
     let direction = match (&rule.from, &rule.to) {
         (None, Some(_)) => Some(Direction::Sent),
@@ -160,8 +160,7 @@ mod tests {
         format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n{extra_keys}\n")
     }
 
-    /// For the ACLs of `a` and of the network: the allocation's address, and the last rule's
-    /// destination.
+    /// For the ACLs of endpoint `a` and of the network: the heap address of the compiled rules, and the last rule's destination.
     fn rules(tables: &Tables, model: &Model) -> [Option<(usize, Option<Ranges>)>; 2] {
         let endpoint = tables.port(model.endpoints["a"].id).policy.clone();
         let endpoint = endpoint.and_then(|policy| policy.rules.clone());

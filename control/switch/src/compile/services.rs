@@ -148,8 +148,8 @@ fn services_of_change(change: &Change) -> Vec<&Arc<model::Service>> {
     }
 }
 
-/// The network in which a change affects all services. An endpoint's removal precedes all other
-/// changes, including those of services that no longer list it.
+/// The network whose services must all be recompiled after `change`. That includes an endpoint's removal,
+/// which is applied before all other changes, even those of services that no longer list the endpoint.
 fn rebuilt_network(change: &Change) -> Option<&str> {
     match change {
         Change::NetworkAdded(new) | Change::NetworkChanged { new, .. } => Some(&new.spec.name),
@@ -158,8 +158,8 @@ fn rebuilt_network(change: &Change) -> Option<&str> {
     }
 }
 
-/// Compiles a network's services, reusing those for which `may_differ` is false. A service with
-/// unchanged backends keeps its Maglev ring; if all do, the tables are unchanged.
+/// Compiles a network's services, reusing those for which `may_differ` is false. A service with unchanged
+/// backends keeps its Maglev lookup table; if all services do, the forwarding tables are unchanged.
 pub(super) fn put<'m>(
     tables: &mut Tables,
     model: &'m Model,
@@ -175,7 +175,7 @@ pub(super) fn put<'m>(
     let vips = all_services().flat_map(|service| service.vips.iter().copied());
     add_vips_to_gateway(tables, network, vips);
     let (had_services, old_table) = (old_table.is_some(), old_table.unwrap_or_default());
-    // The ports of a service share their Maglev rings.
+    // The ports of a service share their Maglev lookup tables.
     let rings = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
     let next = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
     let compile = |service: &'m model::Service,

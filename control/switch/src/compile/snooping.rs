@@ -23,7 +23,7 @@ pub(super) fn limit(networks: usize) -> Arc<RateLimiter> {
     Arc::new(RateLimiter::new(MAX_MESSAGE_RATE.saturating_mul(networks)))
 }
 
-/// Writes a segment's snooping state. Open ports stay open.
+/// Writes a segment's multicast snooping state. Ports that receive all groups continue to do so.
 pub(super) fn put(row: &mut Segment, network: &Network) {
     let old_snooping = row.snooping.take();
     row.snooping = network.spec.multicast_snooping.then(|| {

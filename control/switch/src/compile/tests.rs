@@ -125,7 +125,7 @@ fn desired((networks, endpoints, shift): &Scenario) -> Desired {
 }
 
 proptest! {
-    /// Incremental compilation, in the switch's two steps, gives the same rows as a full one.
+    /// Incremental compilation, with removals before additions as in the switch, gives the same rows as a full compilation.
     #[test]
     fn apply_agrees_with_compile_all(scenarios in prop::collection::vec(scenario(), 1..7)) {
         let mut switch = Incremental::new(60);
@@ -222,7 +222,7 @@ fn parent_with_three_networks_compiles_to_expected_rows() {
     assert_eq!(print_tables(&tables_of(inventory_of(text).model())), PARENT_ROWS);
 }
 
-/// Flooding costs a copy for every peer.
+/// The default limit exists because each flooded frame is copied to every peer.
 #[test]
 fn overlay_endpoints_have_a_default_storm_limit() {
     let text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\

@@ -11,7 +11,7 @@ use model::{BackendEligibility, Model, Network, Service};
 use crate::compile::{dnat_target, slot};
 use crate::host_routes::HostRoutes;
 
-/// The devices of the networks whose host port `is_served`, and the published ports.
+/// The desired host devices of the networks whose TAP to the host passes `is_served`, and the DNAT targets of published ports.
 pub(super) fn of(
     model: &Model,
     settings: &Outside,
@@ -78,8 +78,8 @@ pub(super) fn forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
     forwards
 }
 
-/// Keeps the host port closed in an IP version with gateway mode `routed`. Otherwise the proxy
-/// would pass its clients to the other version.
+/// Unpublishes a port in an IP version whose gateway mode is `routed`. Otherwise the userland proxy
+/// would relay that version's clients to a backend of the other version.
 fn exclude_routed(forward: &mut Forward) {
     let address = &mut forward.publication.address;
     for is_v4 in forward.routed.iter().map(SocketAddr::is_ipv4) {
@@ -103,7 +103,7 @@ fn target(
     if let Some(vip) = service.vips.iter().find(|vip| vip.is_ipv4() == is_v4) {
         return Some(SocketAddr::new(*vip, listener.port));
     }
-    // The gateway of an internal network passes only replies that heddle's own conntrack knows.
+    // In an internal network, DNAT cannot target the container directly: the gateway passes only replies that heddle's own conntrack knows.
     let is_plain =
         service.spec.is_container_port() && service.removed.is_empty() && !network.spec.internal;
     let (backend, _) = service

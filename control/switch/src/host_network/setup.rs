@@ -1,4 +1,4 @@
-//! Derives the setup of the shared link from the model.
+//! Derives from the model the host configuration for the shared link, heddle's TAP to the host's kernel.
 
 use config::{Device, GatewayMode, OUTSIDE, Outside};
 use hostnet::routes::Candidate;

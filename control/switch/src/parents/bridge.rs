@@ -104,7 +104,7 @@ pub(crate) fn taken_bridges(instance: &str, desired: &Desired, model: &Model) ->
     desired.networks().filter_map(conflict).collect()
 }
 
-/// The space keeps this alias distinct from those of endpoints.
+/// The `ifalias` that marks this instance's bridges. Its space keeps it distinct from the aliases of endpoints' devices.
 fn alias(instance: &str) -> String {
     format!("{instance} bridge")
 }

@@ -11,9 +11,9 @@ use netdev::netlink::Netlink;
 /// One instance's filters of one kind, with settings of type `T` for each parent.
 #[derive(Debug)]
 pub(super) struct Filters<T> {
-    /// Their tc handle. It is even, and those of offload are odd.
+    /// The tc handle of the filters. It is even, while the handles of the flow offload filters are odd.
     pub(super) handle: u32,
-    /// The directory with an empty file for each parent that has them, named like the device.
+    /// The directory that records which parent devices have the filters, as one empty file named after each device.
     pub(super) records: PathBuf,
     /// By parent; `None` until a previous process's filters have been removed or replaced.
     pub(super) applied: Option<BTreeMap<String, T>>,

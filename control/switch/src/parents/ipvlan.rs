@@ -44,7 +44,7 @@ fn desired(model: &Model) -> Result<BTreeMap<String, Translation>, netlink::Erro
     Ok(desired)
 }
 
-/// A network's gateway and endpoints.
+/// The MAC and IP addresses of a network's gateway and endpoints, for the ipvlan translation.
 fn stations(model: &Model, network: &Network, tagging: Option<Tagging>) -> Vec<Station> {
     let vlan = network.vlan.filter(|vid| tagging == Some(Tagging::Tagged(*vid)));
     let station = |mac, mut addresses: Vec<IpAddr>| {

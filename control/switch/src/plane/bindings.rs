@@ -28,7 +28,7 @@ impl Bindings {
         sockets.retain(|_, other| other.meter.is_open() || other.meter.read().quarantined > 0);
         let socket = Socket { parameters: socket.parameters(), meter: Arc::clone(socket.meter()) };
         let previous = sockets.insert((netns, queue), socket);
-        // An open predecessor belongs to a deleted namespace whose identity the kernel has reused.
+        // A previous socket that is still open belongs to a deleted namespace whose identity the kernel has reused.
         previous.filter(|old| !old.meter.is_open()).map(|old| old.parameters).unwrap_or_default()
     }
 

@@ -19,14 +19,14 @@ use super::offload::FlowOffload;
 use super::workers::Workers;
 use super::{Plane, PlaneError, direct_egress};
 
-/// The maximum number of probes per batch. The ends of other connections are reset when they next
-/// send.
+/// The maximum number of TCP probes sent at once to reset aborted connections. Any further
+/// connections are reset when they next send a segment.
 const MAX_PROBES: usize = 32_768;
 /// The delay before the probes of a removed service are repeated. Linux ignores a probe for 500 ms
 /// after it has answered another invalid segment, such as a reordered ACK
 /// (`net.ipv4.tcp_invalid_ratelimit`).
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(520);
-/// How long the service stays in the tables after that, so that workers reset the challenge ACKs.
+/// How long a removed service stays in the tables after the repeated probes, so that workers answer challenge ACKs with resets.
 pub(crate) const RESET_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest time between two scans for expired entries, in seconds.
 const MAX_EXPIRY_INTERVAL: u32 = 60;
@@ -36,9 +36,9 @@ const ADOPTION_SECONDS: u32 = 30;
 
 pub(crate) struct Connections {
     pub(crate) tables: ConntrackTables,
-    /// When inherited connections are aborted unless the forwarding tables serve them by then.
+    /// The deadline after which connections inherited from a previous process are aborted if their backend is still unknown.
     adoption_deadline: Option<Tick>,
-    /// The addresses from which an earlier version may have had direct egress.
+    /// The underlay addresses that an earlier version may have used for egress SNAT in the pipeline, bypassing the kernel.
     direct_egress: Vec<IpAddr>,
     /// The value of [`Tables::served`] when connections were last checked against the tables.
     checked_revision: u64,
@@ -71,8 +71,8 @@ impl Connections {
         Self { tables, adoption_deadline, direct_egress, checked_revision, expiry }
     }
 
-    /// Records the numbers of new networks and endpoints in conntrack, and the addresses of an underlay
-    /// whose inherited entries may be those of direct egress.
+    /// Records the IDs of new networks and endpoints in the conntrack tables. Also notes the
+    /// underlay's addresses if an earlier version may have masqueraded to them.
     pub(crate) fn record_owners(&mut self, changes: &[Change]) {
         self.tables.record_owners(changes);
         for change in changes {
@@ -114,8 +114,8 @@ impl Connections {
         }
     }
 
-    /// Aborts inherited connections that are still unserved at the adoption deadline, and pins the
-    /// NAT table once it holds return paths.
+    /// Aborts the inherited connections whose backend is still unknown at the deadline. Also makes
+    /// the NAT table persistent once it has entries that record the return path of replies.
     pub(super) fn maintain(&mut self, datapath: &Datapath<'_>) -> Result<(), PlaneError> {
         let now = datapath.now();
         if self.adoption_deadline.take_if(|deadline| now.age(*deadline) == 0).is_some() {
@@ -140,7 +140,7 @@ impl Connections {
         }
     }
 
-    /// Hands the inherited connections of an earlier version's direct egress to the kernel.
+    /// Moves connections that an earlier version masqueraded in its own pipeline to the kernel's conntrack.
     pub(super) fn move_direct_egress(&self, tables: &Tables, now: Tick) {
         direct_egress::move_to_kernel(&self.direct_egress, tables, self.tables.nat(), now);
     }
@@ -185,15 +185,15 @@ impl Connections {
         Ok(())
     }
 
-    /// Aborts the entries that `next` does not serve. Until the adoption deadline, it spares inherited
-    /// entries that `previous` did not serve either.
+    /// Aborts the conntrack entries whose service or backend is missing from `next`. Until
+    /// `adoption_deadline`, it spares inherited entries whose backend was missing from `previous` too.
     fn abort(&self, previous: &Tables, next: &Tables, now: Tick) -> Vec<(Connection, Phase)> {
         let is_adopting = self.adoption_deadline.is_some();
         let is_served = |entry: &_| next.serves(entry) || is_adopting && !previous.serves(entry);
         self.tables.nat().abort(now, is_served)
     }
 
-    /// Aborts the entries that `next` will not serve, and revokes their flows.
+    /// Aborts the conntrack entries whose service or backend is missing from `next`, and revokes their offloaded flows.
     fn abort_before_publish(
         &self,
         datapath: &Datapath<'_>,
@@ -213,7 +213,7 @@ impl Connections {
             return;
         }
         let aborted = self.abort_before_publish(datapath, next, scope);
-        // The reset counter cannot show that every end has answered: other segments are reset too.
+        // Wait for a fixed time: the reset counter cannot show that all probes were answered, since it counts other resets too.
         if self.send_probes(datapath, &aborted) > 0 {
             datapath.host.flush();
             std::thread::sleep(RETRY_DELAY);
@@ -223,7 +223,7 @@ impl Connections {
         }
     }
 
-    /// Resets the connections that the published tables do not serve, and revokes their flows.
+    /// Resets the connections whose service or backend is missing from the published tables, and revokes their offloaded flows.
     fn reset_unserved(&self, datapath: &Datapath<'_>, previous: &Tables, scope: &Scope) {
         let aborted = self.abort(previous, &datapath.tables, datapath.now());
         datapath.revalidate_flows(scope);
@@ -246,7 +246,7 @@ impl Connections {
 }
 
 impl Plane {
-    /// Aborts the connections that `next` does not serve. Returns those whose ends need a probe.
+    /// Aborts the connections whose service or backend is missing from `next`. Returns those that need a TCP probe to reset them.
     pub(crate) fn abort_connections(&mut self, next: &Tables) -> Vec<(Connection, Phase)> {
         let (connections, datapath) = self.split();
         let scope = Scope::between(&datapath.tables, next);

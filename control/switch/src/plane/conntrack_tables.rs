@@ -26,8 +26,7 @@ use super::handoff::NOT_RECEIVED;
 
 /// Bytes of `host.memory` for each entry of a table. The tables' own memory comes on top of that budget.
 const BYTES_PER_ENTRY: usize = 1024;
-/// The index of the word in a table's notes that holds its time origin, in nanoseconds of
-/// `CLOCK_MONOTONIC`.
+/// The index of the word in a table's header metadata that holds its time origin, in nanoseconds of `CLOCK_MONOTONIC`.
 const ORIGIN_NOTE: usize = 4;
 
 /// The NAT and ACL conntrack tables.
@@ -40,12 +39,12 @@ pub(crate) struct ConntrackTables {
 
 /// The directory of the tables' files.
 struct Directory {
-    /// See [`Pins::tables_base`].
+    /// The mount point under which the files are kept: see [`Pins::tables_base`].
     base: &'static str,
-    /// The name of heddle's directory in `base`, and of this one in it.
+    /// The directory's path is `base/owner/name`.
     owner: String,
     name: String,
-    /// See [`Pins::share`].
+    /// The shared lock that marks the directory as in use: see [`Pins::share`].
     lock: Option<File>,
 }
 
@@ -61,7 +60,7 @@ struct Table {
     temp_path: Option<PathBuf>,
     /// A table whose entries are still to be copied.
     source: Option<Source>,
-    /// Hashes of the names of networks or ports, by their numbers.
+    /// The hash of each network's or port's name, by its ID. A later process uses the hashes to renumber entries.
     owners: BTreeMap<u16, u64>,
 }
 
@@ -115,7 +114,7 @@ impl ConntrackTables {
         Self { tables, directory, origin }
     }
 
-    /// Opens the tables that an earlier process has pinned, and continues its time.
+    /// Opens the conntrack tables that a previous process has left, and continues from their time origin.
     pub(super) fn open_pinned(&mut self) {
         self.directory.remove_stale();
         for table in &mut self.tables {
@@ -135,7 +134,8 @@ impl ConntrackTables {
         }
     }
 
-    /// Maps the tables of a hot restart's old process, and continues its time. Returns why a table is lost.
+    /// Maps the conntrack tables of a hot restart's old process, and continues from its time
+    /// origin. Returns a warning for each table that cannot be taken over.
     pub(super) fn take_over(
         &mut self,
         files: [Option<OwnedFd>; 2],
@@ -166,7 +166,7 @@ impl ConntrackTables {
         self.tables.each_ref().map(|table| bound(table) as u64)
     }
 
-    /// Records the numbers of new networks and endpoints, before tables name them.
+    /// Records the IDs and name hashes of new networks and endpoints, before any conntrack entry can refer to them.
     pub(super) fn record_owners(&mut self, changes: &[Change]) {
         let [nat, acl] = &mut self.tables;
         for change in changes {
@@ -229,7 +229,7 @@ impl ConntrackTables {
         }
     }
 
-    /// Pins the files in place of those of an earlier process, which must have ended.
+    /// Gives the tables' files their persistent names, replacing the files of the previous process, which must have exited.
     pub(super) fn pin(&mut self) {
         for table in &mut self.tables {
             table.source.take_if(|source| !matches!(source, Source::Pinned(_)));
@@ -266,7 +266,7 @@ impl Directory {
         Ok(self.path())
     }
 
-    /// Removes the owner's other directories that no process uses: those of other layouts and instance names.
+    /// Removes this `host.netns`'s unused conntrack directories, which other table layouts or instance names have left.
     fn remove_stale(&mut self) {
         let mut remove = || -> Result<(), Box<dyn Error>> {
             if self.path().exists() {

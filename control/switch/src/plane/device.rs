@@ -35,7 +35,8 @@ pub(super) struct DeviceConfig {
     pub source_routes: Vec<(IpAddr, IpAddr)>,
 }
 
-/// Keeps the released names: see [`PortSpec`](super::port_spec::PortSpec)'s `Debug`.
+/// Prints the type and field names of released versions, because a hot restart compares this
+/// output: see the `Debug` implementation of [`PortSpec`](super::port_spec::PortSpec).
 impl fmt::Debug for DeviceConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, alias, instance, mac, mtu, addresses, gateways, source_routes } = self;

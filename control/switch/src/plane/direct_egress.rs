@@ -17,8 +17,8 @@ use pipelines::tables::conntrack::{Connection, Event, Inserted, Table};
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::published::Frontend;
 
-/// Replaces the inherited entries of direct egress from `addresses` by SNAT entries in the kernel's
-/// conntrack. No worker may forward their packets before that.
+/// Replaces the inherited conntrack entries that were masqueraded to one of `addresses` by SNAT
+/// entries in the kernel's conntrack. No worker may forward their packets before this has finished.
 pub(super) fn move_to_kernel(addresses: &[IpAddr], tables: &Tables, table: &Table, now: Tick) {
     if addresses.is_empty() {
         return;
@@ -26,7 +26,7 @@ pub(super) fn move_to_kernel(addresses: &[IpAddr], tables: &Tables, table: &Tabl
     let is_direct = |connection: &Connection| is_direct(tables, addresses, connection);
     let connections = table.iter(now).filter(|(entry, phase)| is_direct(entry) && !phase.is_over());
     let connections: Vec<_> = connections.map(|(entry, _)| entry).collect();
-    // Unlike an abort, this resets neither end.
+    // Remove the entries without aborting them, so that neither end of a connection is reset.
     table.retain(now, |entry| !is_direct(entry));
     if connections.is_empty() {
         return;

@@ -112,7 +112,8 @@ impl EngineDevice {
         })
     }
 
-    /// The engine sets the far end up, and may already have moved that of an adopted veth.
+    /// Adopts or creates the veth pair. The container engine sets the container's end up, and may
+    /// already have moved that end of an adopted pair.
     fn open_veth(&self, queues: PortQueues<'_>, io: Io) -> Result<Device, PortError> {
         let (netns, private) = (Netns::current()?, queues.private_netns()?);
         let identity = netns.identity()?;

@@ -50,7 +50,7 @@ pub struct PlaneHandoff {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PortHandoff {
     pub(super) name: String,
-    /// Identifies the device and I/O mode. The queues are reused only if the new key is equal.
+    /// Identifies the device and I/O mode. The new process reuses the queues only if it computes the same key.
     #[serde(rename = "place")]
     pub(super) queue_key: String,
     /// The `Debug` output of the port's spec.

@@ -119,7 +119,7 @@ pub(super) fn reopen_sockets(
 ) -> Result<OpenedBackend, IoBackendError> {
     let why = match xdp_unreachable_peer {
         Some(error) => BackendReason::NoXdp(error.to_string()),
-        // With zero-copy, AF_XDP would have been chosen without published ports.
+        // Assume no zero-copy support: with it, AF_XDP would have been chosen even without published ports.
         None => choose(&request.frame_match, request.link, || Ok(false))?.1,
     };
     open_sockets(request, why)
@@ -179,8 +179,8 @@ fn open_sockets(
     Ok(OpenedBackend::sockets(request, paired_queues.collect(), true, why))
 }
 
-/// Opens the VXLAN device, and returns each worker's queue for its misses. Returns no queues if no
-/// flow can be offloaded.
+/// Opens the kernel VXLAN device, and returns each worker's queue for the packets that match no
+/// offloaded flow. Returns no queues if no flow can be offloaded.
 fn vxlan_queues(
     request: &OpenRequest<'_>,
     tunnels: &Tunnels,

@@ -22,7 +22,7 @@ pub(crate) struct MacTable {
     pub(super) table: Arc<fdb::Table>,
     sweeper: Sweeper,
     lost_ports: RefCell<BTreeSet<PortId>>,
-    /// Whether the last sweep found no entries. Only the current ports can have learned any since.
+    /// Whether the last ageing pass found the table empty. If so, any entry was learned on a port that still exists.
     is_empty: bool,
 }
 
@@ -57,7 +57,7 @@ impl MacTable {
         let entries = self.table.len();
         self.is_empty = entries == 0;
         if entries >= HUGE_FDB_ENTRIES {
-            // Collapse only a few pages per call, to keep it short.
+            // Convert only a few pages to huge pages per call, to keep the call short.
             self.table.collapse(4);
         }
         // The old process's workers also read the table, and cannot be waited for.

@@ -175,7 +175,7 @@ impl Plane {
         &self.workers.learning
     }
 
-    /// The counters of new connections: each worker's, and those of the offload sweeper.
+    /// The counters of new connections: one set per worker, and one for the task that maintains offloaded flows.
     pub fn balancing(&self) -> &[Arc<Balancing>] {
         &self.workers.balancing
     }
@@ -230,7 +230,7 @@ impl Plane {
         ports: &mut Ports,
         has_link_events: bool,
     ) -> Result<(), PlaneError> {
-        // The old process of a hot restart still runs its own sweeper.
+        // During a hot restart, the old process still maintains the offloaded flows.
         if self.is_heir() { Ok(()) } else { self.update_offload(ports, has_link_events) }
     }
 
@@ -259,7 +259,7 @@ impl Plane {
         }
     }
 
-    /// The sweeper of offloaded flows, if any port can have such flows.
+    /// The component that ages and revalidates offloaded flows, if any port can have such flows.
     pub fn offloaded(&self) -> Option<Ref<'_, Sweeper>> {
         self.offload.as_ref().map(|offload| offload.sweeper.borrow())
     }

@@ -1,5 +1,5 @@
-//! Flow offload on the control thread: attaches the tc programs to the ports that can have them,
-//! tells the workers which those are, and runs the sweeper.
+//! Flow offload on the control thread: attaches the tc programs to the ports that support them,
+//! tells the workers which ports those are, and ages and revalidates the offloaded flows.
 
 pub(super) mod parent;
 mod port;
@@ -31,7 +31,7 @@ pub(super) struct FlowOffload {
     pub sweeper: RefCell<Sweeper>,
     /// Present while the underlay has a VXLAN device.
     lost_misses: RefCell<Option<vxlan::LostMisses>>,
-    /// Whether the transit veth is ready; `None` if that must be checked.
+    /// Whether the veth that carries offloaded packets into the host's namespace is ready; `None` if that must be checked.
     has_transit: Option<bool>,
     is_first_update: bool,
 }
@@ -50,7 +50,7 @@ type AttachError = Box<dyn std::error::Error + Send + Sync>;
 const DEVICE_GONE: &str = "the device is gone";
 
 impl FlowOffload {
-    /// Creates the sweeper, which probes with `state`, and gives each worker a flow installer.
+    /// Creates the [`Sweeper`], which revalidates flows by running the pipeline with `state`, and gives each worker a flow installer.
     pub(super) fn start(
         programs: &Programs,
         workers: &mut Workers,
@@ -83,7 +83,7 @@ impl FlowOffload {
         self.sweeper.borrow_mut().revalidate_in(scope, tables, now, monotonic().into());
     }
 
-    /// Attaches missing programs, and tells the sweeper and the workers which devices have one.
+    /// Attaches the missing tc programs, and tells the [`Sweeper`] and the workers which devices have a program.
     pub(super) fn update(
         &mut self,
         context: &OffloadContext<'_>,
@@ -174,7 +174,7 @@ impl Plane {
     }
 }
 
-/// Attaches the program to a new veth's near end before that is up: a device drops outgoing packets
+/// Attaches the tc program to heddle's end of a new veth while that end is still down: a device drops outgoing packets
 /// while the kernel adds a qdisc. [`Plane::follow_ports`] repeats this, and reports a failure.
 pub(super) fn prepare_veth(resources: &PortResources, near: &Link) {
     if let Some(programs) = resources.offload().loaded() {

@@ -16,7 +16,7 @@ use super::private_netns::PortResources;
 
 /// Packet memory, before its pools are given to the workers.
 pub(super) struct PacketMemory {
-    /// By owner.
+    /// One packet pool for each worker, and one for the host stack.
     pub(super) pools: Vec<Pool>,
     /// Tracks which frames the kernel holds.
     pub(super) ledger: Arc<Ledger>,

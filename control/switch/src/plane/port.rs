@@ -97,16 +97,16 @@ pub enum Device {
     },
     /// A kernel device with AF_XDP, packet or UDP sockets.
     Driven {
-        /// The near end of a veth, or an existing device.
+        /// heddle's end of a veth, or an existing device.
         link: Link,
-        /// The namespace of the veth's far end, or of the existing device.
+        /// The namespace of the veth's container end, or of the existing device.
         netns: Identity,
         /// The I/O backend.
         drive: IoBackend,
         /// Whether a previous process created the device.
         adopted: bool,
     },
-    /// In-memory rings. Their far end is kept here, and nothing reads from it.
+    /// In-memory rings. Their other end is kept here, and nothing reads from it.
     Memory(FarEnd),
     /// The port is closed: its container does not exist, or its device cannot be opened.
     Waiting {
@@ -161,8 +161,7 @@ impl Port {
         }
     }
 
-    /// How often the port has been opened, if it is open now. Each time, another container may be
-    /// attached.
+    /// The number of times that the port has been opened; `None` while it is closed. A new value may mean a new container.
     pub fn served(&self) -> Option<u32> {
         (!matches!(self.device, Device::Waiting { .. })).then_some(self.open_count)
     }
@@ -172,8 +171,8 @@ impl Port {
         if let Device::Waiting { reason, .. } = &self.device { Some(reason) } else { None }
     }
 
-    /// The current name of the device, which a container engine may have changed. `None` if the port
-    /// has no device, or if an engine has moved the far end of its veth.
+    /// The current name of the device, which a container engine may have changed. `None` if the
+    /// port has no device, or if an engine has moved the container's end of its veth.
     pub fn device_name(&self) -> Option<String> {
         let name = || match &self.owner {
             Owner::Endpoint(endpoint) => endpoint.spec.device.name().map(str::to_owned),

@@ -207,7 +207,7 @@ pub(super) fn pin_directory(owner: &str) -> PathBuf {
     Path::new(MOUNT_POINT).join(OURS).join(owner)
 }
 
-/// Disables IPv6 in this namespace, so that the near ends send no ND or MLD (RFC 4861, RFC 3810).
+/// Disables IPv6 in this namespace, so that heddle's veth ends send no ND or MLD (RFC 4861, RFC 3810).
 fn disable_ipv6() -> io::Result<()> {
     fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1")
 }

@@ -44,7 +44,7 @@ pub(crate) struct PortReservations {
     proxy: Option<Proxy>,
     /// Sockets of the old process in a hot restart, for reuse by matching reservations.
     pub(super) inherited: Vec<(Reservation, OwnedFd)>,
-    /// Whether sockets were bound at the end of a hot restart, which the next retry reports.
+    /// Whether sockets were bound at the end of a hot restart. The next call of `retry` reports that as a change.
     has_bound_after_takeover: bool,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Reservation {
     address: SocketAddr,
     /// Whether the proxy serves the socket. Only the first release has sockets without a proxy.
     is_served: bool,
-    /// Whether a socket at `::` has IPv4 as well.
+    /// Whether a socket bound to `::` accepts IPv4 as well.
     #[serde(default)]
     is_dual_stack: bool,
 }
@@ -174,7 +174,7 @@ impl PortReservations {
             .map(|(reservation, _)| (reservation.protocol, reservation.address.port()))
     }
 
-    /// The long ranges whose first port heddle holds.
+    /// The long published port ranges whose clients nftables redirects to the proxy's socket at the first port.
     pub(crate) fn redirected(&self) -> Vec<Publication> {
         let is_held = |publication: &&Publication| {
             self.held.contains_key(&Reservation::of(publication, *publication.ports.start()))

@@ -33,7 +33,7 @@ use super::private_netns::PortResources;
 pub(super) struct VethDevice {
     pub netns: PathBuf,
     pub config: DeviceConfig,
-    /// The I/O mode of the near end.
+    /// The I/O mode of heddle's end of the veth.
     pub io: Io,
 }
 
@@ -83,7 +83,7 @@ impl DeviceKind for VethDevice {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Opened {
-    /// The end in heddle's private namespace.
+    /// The veth's end in heddle's private namespace.
     pub(super) near: Link,
     /// Whether a previous process created the pair.
     pub(super) adopted: bool,
@@ -112,7 +112,7 @@ const ALLOWED_FEATURES: [&str; 13] = [
     "tx-vlan-hw-insert",
     "tx-vlan-stag-hw-insert",
 ];
-/// Also allowed if the kernel's packet sockets support it.
+/// A transmit feature that the container's end keeps only if the kernel's packet sockets support it.
 const UDP_SEGMENTATION: &str = "tx-udp-segmentation";
 
 /// Adopts or creates the veth between `netns`, which `container` is connected to, and heddle's
@@ -177,7 +177,7 @@ pub(super) fn open_pair(
     Ok(opened)
 }
 
-/// The near end that a previous process created, in whichever namespace the far end is.
+/// Finds heddle's end of a veth that a previous process created, whichever namespace the container's end is in.
 pub(super) fn find_near(
     resources: &PortResources,
     config: &DeviceConfig,
@@ -199,9 +199,9 @@ fn private_netlink(resources: &PortResources) -> Result<RefMut<'_, Netlink>, Dev
     Ok(resources.netlink().map_err(IoBackendError::from)?)
 }
 
-/// Sets the far end up and adds its routes. For a new far end, the near end is set down first and
-/// raised later: the end that comes up last passes packets at once, the other only after the
-/// kernel's linkwatch has run. The container can see and wait for its own end, but not for ours.
+/// Sets the container's end of the veth up and adds its routes. For a new pair, heddle's end is set down
+/// first and raised later: the end that comes up last passes packets at once, the other only after the
+/// kernel's linkwatch has run. The container can wait for its own end, but cannot see heddle's.
 fn set_up(
     container: &mut Netlink,
     private: &mut Netlink,
@@ -215,8 +215,8 @@ fn set_up(
     device::set_up(container, &far, config)
 }
 
-/// Makes the container's kernel put VLAN tags inline. An XDP program at the near end does not see
-/// tags in the skb's metadata, so the frame would end up in the wrong VLAN.
+/// Makes the container's kernel write VLAN tags into the frame. An XDP program at heddle's end of
+/// the veth does not see tags in the skb's metadata, so the frame would end up in the wrong VLAN.
 pub(super) fn disable_vlan_insertion(
     netns: &Netns,
     config: &DeviceConfig,
@@ -224,7 +224,7 @@ pub(super) fn disable_vlan_insertion(
     Ok(netns.run(|| ethtool::switch(&config.name, &ethtool::TAG_INSERTION, false))??)
 }
 
-/// Disables the far end's transmit features that are not [allowed](ALLOWED_FEATURES).
+/// Disables the transmit offloads of the container's end of the veth that are not [allowed](ALLOWED_FEATURES).
 pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let has_uso = uso::is_supported();
     let is_allowed = |name: &str| {
@@ -257,14 +257,13 @@ fn enable_big_tcp(container: &mut Netlink, config: &DeviceConfig) {
     }
 }
 
-/// The far end's MTU plus one VLAN tag: above a device's MTU, packet sockets allow for an 802.1Q
-/// tag but not for an 802.1ad tag (`packet_extra_vlan_len_allowed` in Linux's
-/// `net/packet/af_packet.c`).
+/// The MTU of heddle's end of a veth: the container's MTU plus one VLAN tag. Above a device's MTU, packet sockets allow
+/// for an 802.1Q tag but not for an 802.1ad tag (`packet_extra_vlan_len_allowed` in Linux's `net/packet/af_packet.c`).
 fn near_mtu(mtu: Mtu) -> u32 {
     u32::from(mtu.bytes().saturating_add(VLAN_TAG_BYTES))
 }
 
-/// The near end's name: a hash of the alias, which is too long for an interface name.
+/// The name of heddle's end of a veth: a hash of the alias, which is too long for an interface name.
 fn near_name(config: &DeviceConfig) -> String {
     format!("hdl{:012x}", fnv1a(config.alias.bytes()) >> 16)
 }

@@ -66,12 +66,12 @@ impl Plane {
         self.host.news()
     }
 
-    /// The convergence probes received from other hosts since the last call.
+    /// The reachability probes and replies received from other hosts since the last call.
     pub fn greeted(&mut self) -> Vec<ProbeEvent> {
         self.host.greeted()
     }
 
-    /// Notified when [`Plane::greeted`] has probes.
+    /// Notified when reachability probes from other hosts are waiting in [`Plane::greeted`].
     pub fn greetings(&self) -> Arc<Notify> {
         self.host.greetings()
     }

@@ -29,7 +29,7 @@ const MAX_DRAIN_ROUNDS: usize = 67;
 pub(super) struct Workers {
     pub handles: Vec<Handle<Switch>>,
     pub learning: Vec<Arc<Learning>>,
-    /// Also has the counters of the offload sweeper.
+    /// The load-balancing counters of each worker, and of the task that maintains offloaded flows.
     pub balancing: Vec<Arc<Balancing>>,
     pub duplicates: Vec<Arc<DuplicateLog>>,
     /// The zero of the workers' clock, which may be inherited from a previous process.
@@ -138,7 +138,7 @@ pub(super) fn connect_rings(
             }
         }
     }
-    // No deeper than a worker drains in one batch, which its `detach` relies on.
+    // The ring holds at most one batch: detaching a port relies on a worker draining it in a single pass.
     let (from_host, consumer) = RingBuffer::new(BATCH);
     if let Some(first) = rings.first_mut() {
         first.from.push(consumer);

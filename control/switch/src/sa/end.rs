@@ -8,7 +8,7 @@ use dataplane::ids::Spi;
 use keys::Direction;
 use pipelines::tables::sa::{Inbound, Outbound};
 
-/// This host's end of a security association.
+/// One inbound or outbound security association, as installed in the data plane.
 #[derive(Debug, Clone)]
 pub enum SaEnd {
     /// An inbound SA.

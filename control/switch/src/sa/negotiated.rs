@@ -49,7 +49,7 @@ impl NegotiatedSas {
                     self.inbound.extend(end.map(|end| (sa.clone(), Arc::new(end))));
                 }
                 Command::InstallOutbound(sa) => {
-                    // The key is unique to this epoch, so the IV can start at zero.
+                    // Each rekeying produces a fresh key, so the IV can start at zero.
                     let end = key(sa).map(|key| wrap(Outbound::new(sa.spi, key, 0), sa.in_udp));
                     let end = end.map(|end| (sa.worker, (sa.clone(), Arc::new(end))));
                     self.outbound.extend(end);

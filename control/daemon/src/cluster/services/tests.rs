@@ -56,7 +56,7 @@ fn published_records(node: &TestDaemon) -> &Records {
     &current.records
 }
 
-/// An event whose records share their structure with `records`, as those of a replica do.
+/// A cluster event with a host's records. They share memory with `records`, as replicated records do in production.
 fn records_event(host: u64, records: &Records) -> ClusterEvent {
     let update = records::RemoteRecords { records: records.clone(), ..Default::default() };
     ClusterEvent::Said(HostId(host), update)

@@ -100,7 +100,7 @@ fn parse_rule(options: &[String], version: Version, chains: &BTreeMap<String, Ch
                 rule.conditions
                     .push(Condition::masked(field, vec![mask], vec![set]).negated_if(negated));
             }
-            // Evaluated packets arrive by the route to their source.
+            // The reverse path filter passes: evaluated packets are assumed to arrive on the device that routes to their source.
             "-m" if value == "rpfilter" => {
                 let is_inverted = options.iter().any(|option| option == "--invert");
                 rule.conditions.push(Condition::Constant(!is_inverted));
@@ -201,7 +201,7 @@ fn route_type_bit(name: &str) -> u16 {
     }
 }
 
-/// The match extensions that test nothing but their options.
+/// The iptables match extensions that have no effect beyond their options, so that `-m NAME` itself can be ignored.
 const DECODED_MATCHES: [&str; 9] =
     ["addrtype", "comment", "conntrack", "icmp", "icmp6", "multiport", "state", "tcp", "udp"];
 

@@ -71,8 +71,8 @@ fn is_iptables_chain(table: &str, base_chain: &str) -> bool {
 
 const IPTABLES_CHAINS: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
 
-/// The register that was written last. Comparisons of other registers, as in concatenations, are
-/// unknown.
+/// The nftables register that a rule wrote last, and the field in it. A comparison of any other
+/// register, as in a concatenation, has an unknown result.
 struct LoadedRegister {
     register: u32,
     field: Field,

@@ -41,7 +41,7 @@ pub(super) fn icmp_type(kind: u8) -> Condition {
     }
 }
 
-/// The struct of a match.
+/// The bytes of an iptables match extension's C struct.
 #[derive(Clone, Copy)]
 struct Info<'a>(&'a [u8]);
 
@@ -71,7 +71,7 @@ fn conditions(name: &str, revision: u32, info: Info<'_>) -> Option<Vec<Condition
         ("addrtype", 1) if info.u16_at(0)? == 0 && info.u32_at(4)? & !2 == 0 => {
             destination_type(info.u16_at(2)?).negated_if(info.u32_at(4)? != 0)
         }
-        // Evaluated packets arrive by the route to their source. The flag is `XT_RPFILTER_INVERT`.
+        // Evaluated packets are assumed to pass the reverse path filter. The flag is `XT_RPFILTER_INVERT`.
         ("rpfilter", 0) => Condition::Constant(info.u8_at(0)? & 8 == 0),
         // Evaluated packets have no IPv6 routing header.
         ("rt", _) => Condition::Constant(false),

@@ -84,7 +84,7 @@ fn draining_backends_get_new_connections_only_without_active_ones() {
     assert!(weights("down", "down").is_empty());
 }
 
-/// The address of the first service's allocation.
+/// The heap address of the first compiled service, which shows whether it was rebuilt.
 fn ring(tables: &Tables) -> Option<usize> {
     let services = tables.segments.iter().find_map(|row| row.services.as_ref())?;
     let (_, service) = services.all().next()?;

@@ -64,8 +64,8 @@ impl Binder<'_> {
         Err(failure)
     }
 
-    /// Binds the first queue with `open`, and the others as its siblings. Each is filled at once:
-    /// an empty zero-copy queue also drops the host's packets.
+    /// Binds the first queue with `open`, and the others with the same settings. Each fill ring is
+    /// filled at once, since an empty zero-copy queue also drops the host's packets.
     fn bind_all(
         &self,
         sockets: &mut Sockets,

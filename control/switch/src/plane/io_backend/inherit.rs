@@ -80,8 +80,7 @@ fn take_over_xdp(
     Ok(Some(sockets.finish(request.workers.len(), backends, why)))
 }
 
-/// Each worker's sockets are in the order of [`Sockets::finish`]. `None` if one is missing or left
-/// over.
+/// Rebuilds the inherited sockets, which each worker lists in the order of [`Sockets::finish`]. `None` if a socket is missing or left over.
 fn restore_sockets(
     request: &OpenRequest<'_>,
     stack: &Stack,

@@ -41,7 +41,7 @@ impl AttachedProgram {
                 // This version's program may have a different socket map.
                 activate(&mut program, inherited, rules)?;
             }
-            // The far end of heddle's own veth keeps VLAN tags inline.
+            // heddle's own veths need no change: VLAN offload is off at the container's end, so tags are already in the frame.
             let mut off = (!is_own_device)
                 .then(|| DisabledOffloads::disable_vlan_stripping(link, adopted))
                 .transpose()?;

@@ -29,8 +29,8 @@ pub(super) struct Sockets {
     pub(super) vxlan_queues: Vec<Box<dyn Port>>,
 }
 
-/// How many workers serve a device whose AF_XDP sockets also transmit. A socket transmits on the
-/// queue with its receive queue's number, so each owner's first queue must exist in both directions.
+/// How many workers serve a device whose AF_XDP sockets also transmit. A socket transmits on the TX queue
+/// with the same number as its RX queue, so each worker's first queue must exist in both directions.
 pub(super) fn duplex_owners(queues: Queues, workers: usize) -> usize {
     (queues.receive.min(queues.send) as usize).min(workers).max(1)
 }

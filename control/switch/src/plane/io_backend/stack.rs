@@ -30,10 +30,10 @@ pub enum Unsupported {
     /// Frames may arrive on any bridge port, including one that spanning tree blocks.
     #[error("`{0}` is a bridge with {1} ports, and AF_XDP serves a bridge with one port only")]
     BridgePorts(String, usize),
-    /// The bridge decides which tags a port's frames may have.
+    /// With VLAN filtering, the bridge decides which tags a port's frames may have.
     #[error("`{0}` is a bridge with VLAN filtering, which AF_XDP would bypass")]
     VlanFiltering(String),
-    /// The program removes one IEEE 802.1Q tag.
+    /// The XDP program can remove only a single IEEE 802.1Q tag.
     #[error("`{0}` is an 802.1ad or a stacked VLAN, which AF_XDP does not serve")]
     StackedVlan(String),
     /// Any other virtual device.

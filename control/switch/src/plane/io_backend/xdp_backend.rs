@@ -35,8 +35,8 @@ pub(in crate::plane) fn open_xdp(
         FrameMatch::Macs { .. } => {
             sockets.groups = packet_queues(request, Frames::Groups, 1)?.pop()
         }
-        // VXLAN that the program passes needs the VXLAN device. With direct return, AF_XDP must
-        // also send other UDP.
+        // If the XDP program passes VXLAN to the kernel, the kernel VXLAN device must exist. With
+        // direct server return, AF_XDP must also send other UDP.
         FrameMatch::Tunnels(_, tunnels)
             if why == BackendReason::Hardware && !tunnels.direct_return =>
         {

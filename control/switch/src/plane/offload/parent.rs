@@ -46,8 +46,8 @@ pub(super) fn attach_parent(
     Ok(Some(device))
 }
 
-/// Restores every recorded device that is not among `parents`. From the others it removes the programs
-/// with which commit 713f164 bypasses the host's IP stack.
+/// Undoes heddle's changes to every recorded device that is not among `parents`. From the remaining devices,
+/// it removes only the tc programs with which release 713f164 bypassed the host's IP stack.
 pub(in crate::plane) fn release_others(offload: &OffloadPrograms, parents: &[u32]) {
     let entries = fs::read_dir(offload.device_records()).into_iter().flatten().flatten();
     let records =

@@ -18,8 +18,8 @@ use crate::plane::port_spec::PortSpec;
 
 #[derive(Debug, Default)]
 pub(in crate::plane) struct PortOffload {
-    /// The [open count](Port::served) for which the program was attached, and its device. The device is
-    /// `None` if the kernel refused, or an underlay has no VXLAN device.
+    /// The number of times that the port had been [opened](Port::served) when the tc program was attached, and the
+    /// program's device. The device is `None` if the kernel refused, or if an underlay has no VXLAN device.
     attached: Option<(u32, Option<DeviceId>)>,
     /// Counts offloaded packets. It is also in [`Port::counters`].
     counters: Option<Arc<PortCounters>>,

@@ -61,7 +61,7 @@ pub(in crate::plane) fn open(
     queues
 }
 
-/// Attaches this process's program to the device, if the underlay is behind one.
+/// Attaches this process's tc program to the kernel VXLAN device, if that device exists.
 pub(super) fn attach(
     resources: &PortResources,
     programs: &Programs,
@@ -75,7 +75,8 @@ pub(super) fn attach(
     Ok(Some(DeviceId::private(device.index)))
 }
 
-/// Counts the misses that find the TAP's queues full. Only the kernel sees those.
+/// Counts the packets that match no offloaded flow and are dropped because the slow-path TAP's
+/// queues are full. Only the kernel sees these drops.
 pub(super) struct LostMisses {
     netlink: Netlink,
     last_total: u64,

@@ -15,7 +15,7 @@ use crate::plane::io_backend::{self, IoBackend, IoBackendError, OpenRequest};
 use crate::plane::port_error::PortError;
 use crate::plane::{Plane, PortResources, mirror};
 
-/// The access to a port and the workers that a device needs in order to open.
+/// The handle through which a device that is being opened attaches its queues to the workers.
 #[derive(Clone, Copy)]
 pub(in crate::plane) struct PortQueues<'a> {
     plane: &'a Plane,
@@ -60,8 +60,8 @@ impl<'a> PortQueues<'a> {
         OpenRequest::new(self.plane, self.port.id(), &self.port.spec, netns, link, frame_match)
     }
 
-    /// Gives each worker its placement, with the port's rate limits and mirror. After an error, the
-    /// remaining queues are closed.
+    /// Gives each worker its queue, or the worker to hand packets to, with the port's rate limits
+    /// and mirror. After an error, the remaining queues are closed.
     pub(in crate::plane) fn attach(self, placements: Vec<Placement>) -> Result<(), WorkerError> {
         let Self { plane, port } = self;
         let mut placements = placements.into_iter().zip(plane.workers()).zip(&port.counters);
@@ -138,6 +138,6 @@ pub(super) fn hold_previous_program(
     link: &Link,
 ) -> Option<InheritedPins> {
     let pins = resources.pins().ok()?;
-    // Pins that cannot be held are removed by the next sweep.
+    // An error is ignored: BPF pins that no port holds are removed by the next cleanup.
     netns.run(|| InheritedPins::hold(pins, link.index)).ok()?.ok()?
 }

@@ -215,7 +215,7 @@ impl<'a> UnderlayPort<'a> {
     }
 }
 
-/// See [`Port::is_behind`].
+/// Whether the underlay has yet to switch between UDP sockets and AF_XDP: see [`Port::is_behind`].
 pub(super) fn needs_switch(port: &Port) -> bool {
     match &port.device {
         Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
