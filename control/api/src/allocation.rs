@@ -77,11 +77,11 @@ impl Api {
     /// Requests an allocation from the managers, and applies the grant locally. The daemon is not
     /// borrowed while waiting.
     pub(crate) async fn request_grant(&self, request: AllocRequest) -> Result<Grant, GrantError> {
-        let wait_state = self.daemon.borrow().wait();
+        let pending_grant = self.daemon.borrow().wait();
         let reply = self.daemon.borrow().cluster().ask(request);
         let thread_exited = || GrantError::Unanswered("the cluster thread has exited".to_owned());
         let grant = reply.await.unwrap_or_else(|_| Err(thread_exited()))?;
-        self.daemon.borrow_mut().take(grant.clone(), &wait_state);
+        self.daemon.borrow_mut().take(grant.clone(), &pending_grant);
         Ok(grant)
     }
 

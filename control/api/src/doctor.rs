@@ -98,6 +98,6 @@ fn setup(daemon: &Daemon) -> Setup {
 /// The device of a port, if it is one of the host's own.
 fn host_device(port: show::ports::Port) -> Option<Device> {
     let show::ports::Port { name, kind, io, device, netns, reason, .. } = port;
-    let is_of_host = matches!(&*kind, "underlay" | "uplink" | "device") && netns.is_none();
-    is_of_host.then(|| Device { name: device.unwrap_or(name), kind, io, problem: reason })
+    let is_host_device = matches!(&*kind, "underlay" | "uplink" | "device") && netns.is_none();
+    is_host_device.then(|| Device { name: device.unwrap_or(name), kind, io, problem: reason })
 }

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patch_table_adds_changes_and_removes_single_backends() {
+    fn patch_keyed_by_backend_adds_changes_and_removes_single_backends() {
         let service =
             json!({ "backends": [{ "endpoint": "a", "weight": 2 }, { "address": "::1" }] });
         let apply = |changes: Value| {

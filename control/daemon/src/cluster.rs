@@ -133,7 +133,7 @@ impl ClusterSync {
         local: &mut LocalState,
         events: impl IntoIterator<Item = ClusterEvent>,
     ) {
-        let (mut holds, mut has_new_view) = (Vec::new(), false);
+        let (mut flow_guards, mut has_new_view) = (Vec::new(), false);
         for event in events {
             if matches!(event, ClusterEvent::Cluster(_) | ClusterEvent::Said(..)) {
                 self.record_cache.invalidate();
@@ -154,7 +154,7 @@ impl ClusterSync {
                         self.end_grace(local, host, GraceReason::Unconfirmed);
                     }
                     self.store_records(host, records, &awaited);
-                    holds.push(hold);
+                    flow_guards.push(hold);
                 }
                 ClusterEvent::Liveness(host, liveness) => {
                     self.apply_liveness(local, host, liveness)
@@ -168,7 +168,7 @@ impl ClusterSync {
         self.apply_records(local);
         local.plugin_data().notify_watchers();
         // Dropping the flow-control guards lets the cluster thread request more records from these hosts.
-        drop(holds);
+        drop(flow_guards);
     }
 
     pub(crate) fn tick(&mut self, local: &mut LocalState) {
@@ -177,7 +177,7 @@ impl ClusterSync {
         self.expire_grace(local, now);
         self.reconcile_allocations(local);
         self.apply_records(local);
-        if self.state.published.as_ref().is_some_and(PublishedRecords::has_handed_over) {
+        if self.state.published.as_ref().is_some_and(PublishedRecords::has_pending_withdrawals) {
             self.state.publish_records(local);
         }
         self.record_cache.store(local, &mut self.state, &self.services, now);
@@ -192,10 +192,10 @@ impl ClusterSync {
 
     fn apply_view(&mut self, local: &mut LocalState, view: View) {
         let state = &mut self.state;
-        let is_near = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
-        let departed = state.hosts.records.extract_if(.., |host, _| !is_near(host));
+        let shares_network = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
+        let departed = state.hosts.records.extract_if(.., |host, _| !shares_network(host));
         let departed = departed.map(|(host, _)| host).collect();
-        self.services.retain_hosts(is_near);
+        self.services.retain_hosts(shares_network);
         state.hosts.retain_members(&view);
         state.tunnels.invalidate();
         state.swarm.retain_networks(&view);

@@ -14,18 +14,12 @@ pub(crate) const MAX_LISTED_USERS: usize = 5;
 
 /// The reason that a change was refused. Except after [`Error::Switch`], nothing has changed.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The configuration file is invalid.
     #[error("{0}")]
     Config(#[from] Report),
-    /// The object's body is invalid.
     #[error("invalid {kind}: {}", list(problems))]
-    Invalid {
-        /// The kind of the object.
-        kind: Kind,
-        /// All validation errors.
-        problems: Vec<Problem>,
-    },
+    Invalid { kind: Kind, problems: Vec<Problem> },
     /// The keys of the file's `[[sa]]` tables are unusable.
     #[error(transparent)]
     Keys(#[from] static_keys::Error),
@@ -35,10 +29,8 @@ pub enum Error {
     /// The key exchange thread cannot start.
     #[error(transparent)]
     Agreement(#[from] StartError),
-    /// The stored cluster state cannot be loaded.
     #[error("cluster: {0}")]
     Cluster(#[from] ::cluster::Error),
-    /// An object conflicts with another one.
     #[error("`{name}` conflicts with another object: {problem}")]
     Clash {
         /// The name of the requested object, or of another one that it would invalidate.
@@ -46,95 +38,37 @@ pub enum Error {
         /// The first conflict.
         problem: Box<Problem>,
     },
-    /// An object of that name exists.
     #[error("{kind} `{name}` is already defined by the {}", origin_name(*origin))]
-    Exists {
-        /// The kind of the object.
-        kind: Kind,
-        /// The object's name.
-        name: String,
-        /// The owner of the existing object.
-        origin: Origin,
-    },
-    /// A process on this host listens on a port that is to be published.
+    Exists { kind: Kind, name: String, origin: Origin },
     #[error("host port {port} is in use by {program}: stop it, or publish another port")]
-    Occupied {
-        /// The listening process.
-        program: String,
-        /// The port number.
-        port: u16,
-    },
-    /// No object of that name exists.
+    Occupied { program: String, port: u16 },
     #[error("there is no {kind} `{name}`")]
-    NotFound {
-        /// The kind of the object.
-        kind: Kind,
-        /// The requested name.
-        name: String,
-    },
-    /// A service has no such backend.
+    NotFound { kind: Kind, name: String },
     #[error("the service `{service}` has no backend `{backend}`")]
-    NoBackend {
-        /// The service's name.
-        service: String,
-        /// The requested backend.
-        backend: String,
-    },
-    /// The object is defined in the configuration file, so the API cannot change it.
+    NoBackend { service: String, backend: String },
     #[error(
         "the {kind} `{name}` belongs to the configuration file: change it there, then `heddle \
          reload`"
     )]
-    OwnedByFile {
-        /// The kind of the object.
-        kind: Kind,
-        /// The object's name.
-        name: String,
-    },
-    /// The peer is a cluster member, so the API cannot change it.
+    OwnedByFile { kind: Kind, name: String },
     #[error("the peer `{0}` belongs to this host's cluster: remove it with `heddle cluster rm`")]
     OwnedByCluster(String),
-    /// Another host of the cluster owns the service.
     #[error("the service `{service}` belongs to host `{host}` of this cluster: change it there")]
-    OwnedByHost {
-        /// The service's name.
-        service: String,
-        /// The owning host's name.
-        host: String,
-    },
-    /// A network of the cluster cannot be changed in this way.
+    OwnedByHost { service: String, host: String },
     #[error(
         "the network `{0}` belongs to this host's cluster: its name, addresses, VNI and encryption \
          cannot be modified, and its other keys only when all hosts have protocol version 2"
     )]
     SharedNetwork(String),
-    /// An update tried to change an object's name.
     #[error("the {kind} `{name}` can't be renamed to {found}: create a new one")]
-    Renamed {
-        /// The kind of the object.
-        kind: Kind,
-        /// The object's name.
-        name: String,
-        /// The name in the update.
-        found: String,
-    },
-    /// A network or peer still has endpoints, remotes or services.
+    Renamed { kind: Kind, name: String, found: String },
     #[error("the {kind} `{name}` is in use ({}): remove them first", users.join(", "))]
-    InUse {
-        /// The kind of the object.
-        kind: Kind,
-        /// The object's name.
-        name: String,
-        /// The names of some dependent objects.
-        users: Vec<String>,
-    },
+    InUse { kind: Kind, name: String, users: Vec<String> },
     /// IDs or addresses cannot be allocated.
     #[error("{}", list(.0))]
     Plan(Vec<PlanError>),
-    /// The state store failed.
     #[error(transparent)]
     Store(#[from] store::Error),
-    /// The data plane failed.
     #[error(transparent)]
     Switch(SwitchError),
 }

@@ -25,7 +25,7 @@ pub fn remove_service(daemon: &Rc<RefCell<Daemon>>, name: &str) -> Pending<()> {
     let name = name.to_owned();
     let is_removable = daemon.borrow().editable_body(Kind::Service, &name).is_ok();
     let services = is_removable.then(|| (name.clone(), None)).into_iter().collect();
-    after_closing(daemon, services, move |daemon| daemon.remove(Kind::Service, &name))
+    after_connection_resets(daemon, services, move |daemon| daemon.remove(Kind::Service, &name))
 }
 
 /// [`Daemon::update`] for a service.
@@ -33,13 +33,15 @@ pub fn update_service(daemon: &Rc<RefCell<Daemon>>, name: &str, patch: Value) ->
     let next = service_with_fewer_ports(&daemon.borrow(), name, &patch);
     let name = name.to_owned();
     let services = next.map(|next| (name.clone(), Some(next))).into_iter().collect();
-    after_closing(daemon, services, move |daemon| daemon.update(Kind::Service, &name, patch))
+    after_connection_resets(daemon, services, move |daemon| {
+        daemon.update(Kind::Service, &name, patch)
+    })
 }
 
 /// [`reload`](crate::reload::reload).
 pub fn reload(daemon: &Rc<RefCell<Daemon>>) -> Pending<Reloaded> {
     let services = services_closed_by_file(&daemon.borrow()).unwrap_or_default();
-    after_closing(daemon, services, crate::reload::reload)
+    after_connection_resets(daemon, services, crate::reload::reload)
 }
 
 /// The patched service; `None` if the update will be refused, or keeps all ports and addresses.
@@ -70,20 +72,20 @@ fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
     local.services_closed_by(&cluster.state, &config, &routings, &objects)
 }
 
-fn after_closing<T: 'static>(
+fn after_connection_resets<T: 'static>(
     daemon: &Rc<RefCell<Daemon>>,
     services: NextServices,
     change: impl FnOnce(&mut Daemon) -> Result<T, Error> + 'static,
 ) -> Pending<T> {
     let daemon = Rc::downgrade(daemon);
-    let running = move || daemon.upgrade().filter(|daemon| !daemon.borrow().has_handed_over);
+    let live_daemon = move || daemon.upgrade().filter(|daemon| !daemon.borrow().has_handed_over);
     spawn_local(async move {
         loop {
-            let waiting = running()?.borrow_mut().local.close_services(&services);
+            let waiting = live_daemon()?.borrow_mut().local.close_services(&services);
             let Some(due) = waiting.into_values().min() else { break };
             sleep_until(due.into()).await;
         }
-        let daemon = running()?;
+        let daemon = live_daemon()?;
         let daemon = &mut *daemon.borrow_mut();
         let result = change(daemon);
         daemon.local.reopen_services(&services.into_keys().collect());

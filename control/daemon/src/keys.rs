@@ -67,9 +67,9 @@ pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
     let networks: Vec<_> = networks.collect();
     let encrypted: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
     // Any peer may relay clients of published ports to this host's endpoints, even a peer with no endpoint in the network.
-    let mut publishing = networks.iter().filter(|network| network.publishes);
+    let mut with_published_ports = networks.iter().filter(|network| network.publishes);
     let needs_all_peers =
-        publishing.any(|network| model.endpoints_of(&network.spec.name).next().is_some());
+        with_published_ports.any(|network| model.endpoints_of(&network.spec.name).next().is_some());
     let peers = model.peers.values();
     let peers = peers.filter(|peer| needs_all_peers || !peer.segments.is_disjoint(&encrypted));
     let peers = peers.filter(|peer| !static_sas.iter().any(|sa| sa.spec.peer == peer.spec.name));

@@ -16,23 +16,18 @@ const MAX_NAME_BYTES: usize = 128;
 
 /// Why a request for plugin data is refused.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum DataError {
-    /// A table's name or a key is malformed.
     #[error("a table name or key has 1 to {MAX_NAME_BYTES} letters, digits, `_`, `.`, `:` or `-`")]
     Name,
-    /// A value is too long.
     #[error("a value has at most {MAX_VALUE_BYTES} bytes")]
     TooLong,
-    /// The host has reached its limit of records.
     #[error("this host has {MAX_RECORDS} records, which is the limit: delete some")]
     Full,
-    /// This host has no such record.
     #[error("this host has no record `{0}` in that table")]
     NoRecord(String),
-    /// The network is unknown, or this host has not joined it.
     #[error("this host is not in a network `{0}`; an endpoint or a record joins a cluster network")]
     NoNetwork(String),
-    /// The record cannot be stored.
     #[error(transparent)]
     Daemon(#[from] Error),
 }

@@ -36,10 +36,14 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
         return Ok(());
     }
     let is_own_socket = |socket: &host_listeners::Listener| {
-        services.values().flat_map(|service| &service.ports).any(|port| covers(port, socket))
+        services
+            .values()
+            .flat_map(|service| &service.ports)
+            .any(|port| is_published_at(port, socket))
     };
     let conflicts = host_listeners::listeners().into_iter().filter(|socket| {
-        let is_blocked = |port: &&Listener| covers(port, socket) || is_dual_stack(port, socket);
+        let is_blocked =
+            |port: &&Listener| is_published_at(port, socket) || is_dual_stack(port, socket);
         new_ports.iter().any(is_blocked) && !is_own_socket(socket)
     });
     let occupied = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
@@ -60,7 +64,7 @@ pub(crate) fn is_unused(protocol: u8, port: u16) -> bool {
 }
 
 /// Whether `listener` is published at the socket's protocol, port and address.
-fn covers(listener: &Listener, socket: &host_listeners::Listener) -> bool {
+fn is_published_at(listener: &Listener, socket: &host_listeners::Listener) -> bool {
     has_port(listener, socket) && addresses_overlap(address(listener), Some(socket.address.ip()))
 }
 

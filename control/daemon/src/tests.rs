@@ -130,7 +130,7 @@ pub(crate) fn memory_endpoint(network: &str, name: &str) -> Value {
 }
 
 #[test]
-fn created_objects_and_quarantine_survive_a_crash() {
+fn created_objects_and_address_quarantine_survive_a_crash() {
     let mut node = TestDaemon::new(WEB);
     node.add(Kind::Network, db_network());
     assert_eq!(node.daemon.create(Kind::Endpoint, memory_endpoint("db", "x")).unwrap(), "x");
@@ -179,7 +179,7 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
 }
 
 #[test]
-fn file_objects_are_read_only_and_override_api_objects() {
+fn config_file_objects_are_read_only_and_override_api_objects() {
     let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let daemon = &mut node.daemon;
     let patch = json!({ "mtu": 9000 });
@@ -294,7 +294,7 @@ fn endpoint_without_free_address_is_skipped_and_blocks_no_changes() {
 }
 
 #[test]
-fn device_stays_in_store_until_it_is_removed_and_not_recreated() {
+fn stored_device_record_is_deleted_only_when_the_device_is_gone_for_good() {
     let mut node = TestDaemon::new(WEB);
     let tap = json!({ "name": "t", "network": "web", "kind": "tap", "netns": "heddle-nowhere" });
     let stored_devices = |node: &TestDaemon| node.stored_state().sites.len();
@@ -317,12 +317,12 @@ fn second_daemon_on_one_state_directory_is_refused() {
 }
 
 /// An underlay that waits for its device, and a network over it.
-const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
+const OVERLAY: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.9.0.0/24\"]\n";
 
 #[test]
 fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
-    let mut node = TestDaemon::new(&format!("{FAR}encrypted = true\n"));
+    let mut node = TestDaemon::new(&format!("{OVERLAY}encrypted = true\n"));
     for (name, number) in [("b", 12), ("c", 13)] {
         let fingerprint = format!("sha256:{}", number.to_string().repeat(32));
         let address = format!("192.0.2.{number}");
@@ -339,7 +339,7 @@ fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
 
 #[test]
 fn peers_and_remotes_are_created_updated_and_removed() {
-    let mut node = TestDaemon::new(FAR);
+    let mut node = TestDaemon::new(OVERLAY);
     for (name, address) in [("b", "192.0.2.12"), ("c", "192.0.2.13")] {
         node.add(Kind::Peer, json!({ "name": name, "address": address }));
     }
@@ -366,7 +366,7 @@ fn peers_and_remotes_are_created_updated_and_removed() {
         node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
     assert!(matches!(error, Error::Clash { .. }), "{error}");
 
-    let mut restarted = node.after_crash(FAR).unwrap();
+    let mut restarted = node.after_crash(OVERLAY).unwrap();
     assert_eq!(restarted.objects(), node.objects());
     restarted.daemon.remove(Kind::Remote, "r").unwrap();
     restarted.daemon.remove(Kind::Peer, "c").unwrap();
@@ -375,7 +375,7 @@ fn peers_and_remotes_are_created_updated_and_removed() {
 
 #[test]
 fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
-    let mut node = TestDaemon::new(&format!("{FAR}{WEB}"));
+    let mut node = TestDaemon::new(&format!("{OVERLAY}{WEB}"));
     for kind in [Kind::Peer, Kind::Remote, Kind::Service] {
         let (name, mut body, patch) = request(kind, 0, 0);
         merge_patch::merge(&mut body, patch);
@@ -514,11 +514,11 @@ proptest! {
 
     #[test]
     fn crash_after_any_request_sequence_loses_nothing(steps in prop::collection::vec(step(), 1..17)) {
-        let mut node = TestDaemon::new(FAR);
+        let mut node = TestDaemon::new(OVERLAY);
         for step in steps {
             apply_step(&mut node.daemon, step);
         }
-        let restarted = node.after_crash(FAR).unwrap();
+        let restarted = node.after_crash(OVERLAY).unwrap();
         prop_assert_eq!(restarted.objects(), node.objects());
     }
 }

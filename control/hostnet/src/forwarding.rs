@@ -17,7 +17,7 @@ pub(crate) const fn sysctl_path(is_v4: bool) -> &'static str {
 }
 
 /// Whether forwarding is off. False for an IP version that the kernel lacks.
-pub(crate) fn is_off(is_v4: bool) -> bool {
+pub(crate) fn is_disabled(is_v4: bool) -> bool {
     read(sysctl_path(is_v4)).is_ok_and(|value| value == "0")
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn restore(is_v4: bool, previous: &mut SavedSysctls) -> io::Result<()
 
 /// Lets local programs reach published ports at 127.0.0.1. Workers never send a packet for that
 /// network to the device.
-pub(crate) fn route_loopback(device: &str) -> io::Result<()> {
+pub(crate) fn enable_route_localnet(device: &str) -> io::Result<()> {
     set(&format!("ipv4/conf/{device}/route_localnet"), "1")
 }
 

@@ -12,7 +12,7 @@ use crate::firewall::{MappedPort, shared_link_rules};
 pub(crate) struct PendingMigration {
     pub networks: BTreeSet<String>,
     /// Whether the earlier release last ran before the current boot. The administrator's firewall rules may not be loaded yet.
-    pub is_of_earlier_boot: bool,
+    pub is_from_previous_boot: bool,
     /// Whether there is no `host.json`, as after release 147231e.
     pub has_no_record: bool,
 }
@@ -60,6 +60,6 @@ impl PendingMigration {
     /// Whether the migration must wait for `heddle reload`, because the loaded rules do not show that it is safe. With
     /// `firewall = "off"`, the shared link isolates networks without any rule.
     pub(crate) fn needs_reload(&self, outside: &Outside) -> bool {
-        self.is_of_earlier_boot || outside.firewall == Firewall::Off
+        self.is_from_previous_boot || outside.firewall == Firewall::Off
     }
 }

@@ -24,7 +24,7 @@ pub struct Networks {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NetworkDevice {
-    /// Its name.
+    /// The device's name.
     pub name: String,
     /// The gateway's MAC address.
     pub mac: MacAddr,
@@ -32,7 +32,7 @@ pub struct NetworkDevice {
     pub addresses: Vec<IpNet>,
     /// Whether the host reaches the network's endpoints through this device. Otherwise it uses the shared TAP, or has no route.
     pub is_on_link: bool,
-    /// Whether it is a Linux bridge.
+    /// Whether the device is a Linux bridge.
     pub is_bridge: bool,
     /// Whether endpoints may reach only the host itself.
     pub is_internal: bool,

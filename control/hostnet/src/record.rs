@@ -41,8 +41,8 @@ impl Record {
         let record = record.unwrap_or(Self { shared: Some(BTreeSet::new()), ..Self::default() });
         let networks =
             record.routed.values().filter(|_| record.shared.is_none()).cloned().collect();
-        let is_of_earlier_boot = !has_no_record && record.scope != scope;
-        let migration = PendingMigration { networks, is_of_earlier_boot, has_no_record };
+        let is_from_previous_boot = !has_no_record && record.scope != scope;
+        let migration = PendingMigration { networks, is_from_previous_boot, has_no_record };
         if record.scope == scope {
             return (record, migration);
         }

@@ -26,7 +26,7 @@ pub enum Conflict {
     /// The host has a route to the same prefix, or an address or a next hop in it.
     #[error("it overlaps the host's route to {0}")]
     Route(IpNet),
-    /// It contains the underlay address of another host.
+    /// The subnet contains the underlay address of another host.
     #[error("it contains the address {0} of a peer")]
     Peer(IpAddr),
 }

@@ -57,7 +57,7 @@ pub struct Transit {
 pub struct RoutedSubnet {
     /// The subnet.
     pub prefix: IpNet,
-    /// Its gateway's address, which the host has as well.
+    /// The address of the subnet's gateway, which the host has as well.
     pub gateway: IpAddr,
     /// Whether its endpoints may reach only the host itself.
     pub is_internal: bool,

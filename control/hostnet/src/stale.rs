@@ -108,7 +108,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         // An egress connection without SNAT began while the rules were missing.
         if self.is_masqueraded(source.ip())
             && self.networks.device_of(destination.ip()).is_none()
-            && !self.is_open(source.ip())
+            && !self.is_reachable_without_nat(source.ip())
             && !(self.is_local)(source.ip())
             && !(self.is_local)(destination.ip())
         {
@@ -134,11 +134,11 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             return !forward
                 .is_some_and(|forward| forward.publication.targets.contains(&responder.ip()));
         }
-        let has_created = |old: &Forward| {
+        let has_created_entry = |old: &Forward| {
             old.publication.contains(entry.protocol, destination)
                 && old.target(destination) == Some(responder)
         };
-        self.changes.withdrawn.iter().any(has_created)
+        self.changes.withdrawn.iter().any(has_created_entry)
             && (self.is_local)(destination.ip())
             && forward.is_none_or(|forward| {
                 entry.protocol == protocol::UDP && forward.target(destination) != Some(responder)
@@ -159,7 +159,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     }
 
     /// Whether external hosts reach an address without NAT. If so, conntrack may have seen a reply as a flow's first packet.
-    fn is_open(&self, address: IpAddr) -> bool {
+    fn is_reachable_without_nat(&self, address: IpAddr) -> bool {
         let device = self.networks.device_of(address);
         device.is_some_and(|device| device.routing.mode(address.is_ipv4()) != GatewayMode::Nat)
     }
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn withdrawn_port_makes_only_its_own_dnat_entries_stale() {
+    fn unpublishing_a_port_makes_only_its_own_dnat_entries_stale() {
         let mut forward = Forward::to_placeholders(publication(60..=61));
         forward.sockets = vec!["10.0.9.5:80".parse().unwrap()];
         let changes = Changes { rules: true, withdrawn: vec![forward], ..Changes::default() };

@@ -49,7 +49,7 @@ pub type InitialIvs = BTreeMap<(PortId, Spi), (KeyMaterial, u64)>;
 /// The peers whose next hops, path MTU or SAs have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rerouted {
-    /// These peers, possibly none.
+    /// Only these peers have changed; the set may be empty.
     Peers(BTreeSet<PortId>),
     /// All peers, and the underlay's own row.
     All,

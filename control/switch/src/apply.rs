@@ -7,7 +7,7 @@ use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use model::{Change, Endpoint, Model, Plan};
 
-use crate::host_network::{concerns_host, publishes_locally};
+use crate::host_network::{affects_host, publishes_locally};
 use crate::plane::{Plane, Ports};
 use crate::{Switch, SwitchError, backends, compile};
 
@@ -23,8 +23,8 @@ impl Switch {
             services.extend(self.health.services_with_remote_failures());
         }
         let all_changes = changes.clone();
-        let affects_ports = concerns_ports(&changes);
-        let concerns_host = concerns_host(&changes, next.model());
+        let affects_ports = affects_ports(&changes);
+        let affects_host = affects_host(&changes, next.model());
         self.host_updater().begin_change(&changes, next.model());
         let (removals, additions): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(Change::is_removal);
@@ -44,7 +44,7 @@ impl Switch {
             self.plane.follow_ports(&mut self.ports, false)?;
         }
         self.host_network.host.end_handover();
-        if concerns_host {
+        if affects_host {
             self.host_updater().apply();
         }
         self.peers.update_underlay(&mut self.plane, &mut self.ports, self.inventory.model())?;
@@ -68,7 +68,7 @@ impl Switch {
         if changes.is_empty() {
             return Ok(());
         }
-        if concerns_ports(changes) {
+        if affects_ports(changes) {
             self.plane.host.flush();
         }
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
@@ -117,7 +117,7 @@ impl Switch {
         let rerouted = rerouted.and(self.peers.paths.secure(model, &self.manual, since_epoch()));
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
         self.plane.publish(compile::reroute(&tables, &rerouted, model, &self.peers.paths))?;
-        if !concerns_ports(changes) {
+        if !affects_ports(changes) {
             return Ok(());
         }
         let added_port = |change: &Change| match change {
@@ -188,7 +188,7 @@ impl Switch {
 
 /// Whether the changes can affect ports. Changes of remote endpoints and services cannot; adding a
 /// peer's first remote endpoint, or removing its last, comes with a separate change of the peer.
-fn concerns_ports(changes: &[Change]) -> bool {
+fn affects_ports(changes: &[Change]) -> bool {
     changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service())
 }
 
@@ -214,7 +214,7 @@ fn update_shared_devices(
     for uplink in devices.into_iter().filter_map(|device| model.uplinks.get(device)) {
         ports.replug(plane, uplink, model)?;
     }
-    if let Some(underlay) = model.underlay.as_ref().filter(|_| concerns_underlay(changes, model)) {
+    if let Some(underlay) = model.underlay.as_ref().filter(|_| affects_underlay(changes, model)) {
         ports.relay(plane, underlay, model)?;
     }
     Ok(())
@@ -229,7 +229,7 @@ fn warn_if_waiting(ports: &Ports, port: PortId) {
 }
 
 /// Whether the set of networks and services that use the underlay may have changed.
-fn concerns_underlay(changes: &[Change], model: &Model) -> bool {
+fn affects_underlay(changes: &[Change], model: &Model) -> bool {
     let is_relevant = |change: &Change| match change {
         Change::NetworkAdded(_) | Change::NetworkRemoved(_) | Change::NetworkChanged { .. } => true,
         Change::EndpointAdded(_) | Change::EndpointRemoved(_) | Change::EndpointChanged { .. } => {

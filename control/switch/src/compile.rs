@@ -334,8 +334,8 @@ fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint:
 
 fn remove_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     set_port(tables, endpoint.id, Port::default());
-    let station = (endpoint.segment, endpoint.mac);
-    overlay::remove_station(tables, model, station, &endpoint.addresses, endpoint.id);
+    let mac_key = (endpoint.segment, endpoint.mac);
+    overlay::remove_mac_entries(tables, model, mac_key, &endpoint.addresses, endpoint.id);
 }
 
 /// Updates a network's table rows. It also rewrites the rows of the network's endpoints, which copy
@@ -380,7 +380,7 @@ fn join(tables: &mut Tables, segment: SegmentId, port: PortId) {
     if let Err(index) = row.members.binary_search(&port) {
         Arc::make_mut(&mut row.members).insert(index, port);
         // A new port receives every multicast group until snooping knows its memberships.
-        snooping::open(row, port, true);
+        snooping::set_receives_all_groups(row, port, true);
     }
 }
 
@@ -401,7 +401,7 @@ fn leave(tables: &mut Tables, segment: SegmentId, port: PortId) {
     let row = tables.segments.row_mut(segment.index());
     if let Ok(index) = row.members.binary_search(&port) {
         Arc::make_mut(&mut row.members).remove(index);
-        snooping::open(row, port, false);
+        snooping::set_receives_all_groups(row, port, false);
     }
 }
 

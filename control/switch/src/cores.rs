@@ -67,10 +67,10 @@ fn numa_node(device: &Path) -> Option<u32> {
     let read = |file: &str| fs::read_to_string(device.join(file)).ok()?.trim().parse().ok();
     read("device/numa_node").or_else(|| read("device/../numa_node")).or_else(|| {
         let entries = fs::read_dir(device).ok()?.flatten();
-        let is_lower =
+        let uses_lower_devices =
             |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("lower_");
         let lower_devices: BTreeSet<_> =
-            entries.filter(is_lower).map(|entry| entry.path()).collect();
+            entries.filter(uses_lower_devices).map(|entry| entry.path()).collect();
         lower_devices.iter().find_map(|path| numa_node(path))
     })
 }

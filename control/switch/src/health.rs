@@ -20,7 +20,7 @@ pub struct Health {
 
 impl Switch {
     /// The result of this host's check of a backend, or else the failure that the backend's own host
-    /// reports. Hosts report failures only, so a healthy remote backend has none.
+    /// reports. Hosts report failures only, so this is `None` for a healthy remote backend.
     pub fn backend_health(
         &self,
         service: &Service,

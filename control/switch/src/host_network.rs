@@ -25,7 +25,7 @@ use crate::plane::{Device, Plane, Port, Ports, PublishedPort};
 use crate::{Switch, SwitchError, compile};
 
 /// How often to check whether published ports that still have kernel connections can be redirected to AF_XDP.
-const BYPASS_INTERVAL: Duration = Duration::from_secs(5);
+const XDP_PORT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The host's side of egress and of published ports.
 #[derive(Debug, Default)]
@@ -36,9 +36,9 @@ pub struct HostNetwork {
     /// The state of the devices at the last update.
     devices: HostDevices,
     /// Whether this process has decided which networks keep using the shared TAP instead of their own devices.
-    is_reviewed: bool,
+    is_migration_decided: bool,
     /// When to check again for published ports that AF_XDP can redirect.
-    next_bypass: Option<Instant>,
+    next_xdp_port_check: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -206,19 +206,19 @@ impl HostUpdater<'_> {
             }
         }
         // The old process of a hot restart uses the shared link until it exits.
-        let has_moved = !self.plane.is_heir() && self.moves_off_shared_link(model, false);
-        if has_moved || changes.iter().any(concerns_routes) {
+        let has_migrated = !self.plane.is_heir() && self.try_migrate_networks(model, false);
+        if has_migrated || changes.iter().any(affects_routes) {
             self.choose_routes(model);
         }
         self.host_network.update_neighbors(changes, [self.model, model]);
-        if concerns_host(changes, model) {
+        if affects_host(changes, model) {
             self.ports.reserved.shared_with_swarm = setup::swarm_ports(model).collect();
             let forwards = networks::forwards(model, self.host_network.routes());
             if changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_))) {
                 self.host_network.host.withdraw(&forwards);
             }
             self.ports.reserved.set_forwards(forwards);
-            self.choose_bypassed(model);
+            self.choose_xdp_ports(model);
         }
     }
 
@@ -270,11 +270,11 @@ impl HostUpdater<'_> {
         if is_rerouted {
             self.publish_host_routes(model)?;
         }
-        let is_due = self.host_network.next_bypass.is_some_and(|next| now >= next);
+        let is_due = self.host_network.next_xdp_port_check.is_some_and(|next| now >= next);
         let has_changed =
             self.ports.reserved.retry(now) || self.host_network.devices != self.host_devices();
         if has_changed || is_due {
-            self.choose_bypassed(model);
+            self.choose_xdp_ports(model);
         }
         if has_changed || is_due || is_rerouted {
             self.apply();
@@ -297,7 +297,7 @@ impl HostUpdater<'_> {
 
     fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {
         let model = self.model;
-        if self.moves_off_shared_link(model, is_requested) {
+        if self.try_migrate_networks(model, is_requested) {
             self.choose_routes(model);
             // The rules for the new devices must be in place before their first packet.
             self.apply();
@@ -307,10 +307,10 @@ impl HostUpdater<'_> {
         Ok(())
     }
 
-    fn moves_off_shared_link(&mut self, model: &Model, is_requested: bool) -> bool {
-        let HostNetwork { host, settings, is_reviewed, .. } = &mut self.host_network;
-        (!std::mem::replace(is_reviewed, true) || is_requested)
-            && host.review_shared(settings, &networks::mapped_ports(model), is_requested)
+    fn try_migrate_networks(&mut self, model: &Model, is_requested: bool) -> bool {
+        let HostNetwork { host, settings, is_migration_decided, .. } = &mut self.host_network;
+        (!std::mem::replace(is_migration_decided, true) || is_requested)
+            && host.migrate_shared_networks(settings, &networks::mapped_ports(model), is_requested)
     }
 
     /// Returns whether the set of routed subnets has changed.
@@ -330,7 +330,7 @@ impl HostUpdater<'_> {
 
     /// Chooses the published ports that AF_XDP redirects. The XDP program cannot tell a client from
     /// a reply to a connection with the same local port, so a port waits until conntrack has none.
-    fn choose_bypassed(&mut self, model: &Model) {
+    fn choose_xdp_ports(&mut self, model: &Model) {
         // These ports bypass the host's firewall, which only direct server return needs.
         let is_needed = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
         let candidates: BTreeSet<_> =
@@ -341,8 +341,8 @@ impl HostUpdater<'_> {
         let host = &mut self.host_network.host;
         let busy_ports =
             if new_ports.is_empty() { BTreeSet::new() } else { host.ports_in_use(&new_ports) };
-        self.host_network.next_bypass =
-            (!busy_ports.is_empty()).then(|| Instant::now() + BYPASS_INTERVAL);
+        self.host_network.next_xdp_port_check =
+            (!busy_ports.is_empty()).then(|| Instant::now() + XDP_PORT_CHECK_INTERVAL);
         self.ports.bypassed = &candidates - &busy_ports;
     }
 
@@ -392,15 +392,15 @@ fn peers(model: &Model) -> Vec<IpAddr> {
     model.peers.values().flat_map(|peer| peer.spec.addresses()).collect()
 }
 
-fn concerns_routes(change: &Change) -> bool {
+fn affects_routes(change: &Change) -> bool {
     match change {
         Change::PeerChanged { old, new } => !old.spec.addresses().eq(new.spec.addresses()),
         other => other.is_of_sharing(),
     }
 }
 
-pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
-    let follows_backends =
+pub(crate) fn affects_host(changes: &[Change], model: &Model) -> bool {
+    let depends_on_backends =
         |service: &Arc<Service>| publishes_locally(service) || service.spec.is_container_port();
     changes.is_empty()
         || changes.iter().any(|change| match change {
@@ -411,7 +411,7 @@ pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
                 endpoint.spec.name == OUTSIDE
                     || endpoint.is_host_port()
                     || network.is_some_and(|network| network.spec.bridge().is_some())
-                    || model.services_of(endpoint.segment).any(follows_backends)
+                    || model.services_of(endpoint.segment).any(depends_on_backends)
             }
             Change::ServiceAdded(service) | Change::ServiceRemoved(service) => {
                 service.spec.is_published()
@@ -419,7 +419,7 @@ pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
             Change::ServiceChanged { old, new } => {
                 old.spec.is_published() || new.spec.is_published()
             }
-            other => concerns_routes(other),
+            other => affects_routes(other),
         })
 }
 

@@ -159,7 +159,8 @@ impl Switch {
     /// Plans the changes that lead to `desired`, for [`Switch::carry_out`].
     /// An error lists every problem found.
     pub fn plan(&self, desired: &Desired) -> Result<Plan, SwitchError> {
-        let errors = parents::taken_bridges(&self.instance, desired, self.inventory.model());
+        let errors =
+            parents::bridge_name_conflicts(&self.instance, desired, self.inventory.model());
         if !errors.is_empty() {
             return Err(SwitchError::Plan(errors));
         }

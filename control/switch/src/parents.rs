@@ -15,7 +15,7 @@ use model::Model;
 
 use crate::plane::{Plane, Ports};
 use bridge::Bridges;
-pub(crate) use bridge::taken_bridges;
+pub(crate) use bridge::bridge_name_conflicts;
 use filters::Filters;
 use macvlan::Macvlans;
 
@@ -34,7 +34,7 @@ impl Parents {
             Filters { handle: hash << 2 | 2, records: state.join("ipvlan"), applied: None };
         let filters =
             Filters { handle: (hash | 1) << 2, records: state.join("macvlan"), applied: None };
-        let macvlans = Macvlans { filters, bypassed: BTreeSet::new() };
+        let macvlans = Macvlans { filters, warned_parents: BTreeSet::new() };
         Self { bridges: Bridges::new(instance), translations, macvlans }
     }
 

@@ -50,7 +50,7 @@ impl Switch {
     pub fn look_after(&mut self) -> Result<bool, SwitchError> {
         let has_link_events = self.ports.look_after(&self.plane)?;
         self.plane.follow_ports(&mut self.ports, has_link_events)?;
-        if self.plane.mac_table.has_lost_ports() {
+        if self.plane.mac_table.has_pending_flush() {
             self.plane.sweep()?;
         }
         self.plane.sweep_flows();

@@ -70,8 +70,8 @@ fn write_workers(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.family("worker_packets_total", help, with_labels().map(|(l, worker)| (l, worker.packets)));
     let help = "Times that the worker went to sleep.";
     page.family("worker_sleeps_total", help, with_labels().map(|(l, worker)| (l, worker.sleeps)));
-    let asleep = with_labels().map(|(labels, worker)| (labels, worker.asleep_seconds));
-    page.family("worker_asleep_seconds_total", "Time that the worker spent asleep.", asleep);
+    let sleep_times = with_labels().map(|(labels, worker)| (labels, worker.asleep_seconds));
+    page.family("worker_asleep_seconds_total", "Time that the worker spent asleep.", sleep_times);
 }
 
 fn write_ports(page: &mut Page, snapshot: &MetricsSnapshot) {
@@ -131,9 +131,9 @@ fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
     let help = "MAC learning events by outcome.";
     page.family("address_learning_total", help, outcomes);
     let help = "MAC addresses recently seen on more than one port.";
-    page.single("duplicate_addresses", help, snapshot.duplicates);
+    page.single("duplicate_addresses", help, snapshot.duplicate_macs);
     let help = "Multicast memberships of ports and peers, summed over all groups.";
-    page.single("multicast_listeners", help, snapshot.listeners);
+    page.single("multicast_listeners", help, snapshot.multicast_listeners);
 }
 
 fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {

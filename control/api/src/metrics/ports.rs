@@ -27,10 +27,10 @@ pub(super) struct Row {
 /// The port counters summed by network. The sums are monotonic, because they retain the counts of
 /// removed ports.
 #[derive(Debug, Default)]
-pub(super) struct Sums(BTreeMap<String, Sum>);
+pub(super) struct NetworkTotals(BTreeMap<String, NetworkTotal>);
 
 #[derive(Debug, Default)]
-struct Sum {
+struct NetworkTotal {
     removed_ports: Arc<PortCounters>,
     /// The ports that existed at the last scrape.
     ports: Vec<CountersByWorker>,
@@ -40,7 +40,7 @@ struct Sum {
 /// Reads the counters of all ports. Once their number has exceeded the series limit, they stay
 /// summed by network, so that the set of series is stable.
 pub(super) fn read<'p>(
-    sums: &mut Option<Sums>,
+    sums: &mut Option<NetworkTotals>,
     model: &Model,
     ports: impl Iterator<Item = &'p Port> + Clone,
 ) -> Vec<Row> {
@@ -68,7 +68,7 @@ fn port_counts(port: &Port) -> Counts {
     counts
 }
 
-impl Sums {
+impl NetworkTotals {
     fn update(
         &mut self,
         ports: impl Iterator<Item = (String, bool, CountersByWorker)>,
@@ -98,7 +98,7 @@ impl Sums {
     }
 }
 
-impl Sum {
+impl NetworkTotal {
     fn row(&self, network: &str) -> Row {
         let parts =
             self.ports.iter().flatten().chain([&self.removed_ports]).cloned().collect::<Vec<_>>();
@@ -123,7 +123,7 @@ mod tests {
             counters
         };
         let (port1, port2, port3) = (port(67), port(257), port(1));
-        let mut sums = Sums::default();
+        let mut sums = NetworkTotals::default();
         let mut update = |ports: &[(&str, &CountersByWorker)]| {
             let ports = ports.iter().map(|&(name, port)| (name.to_owned(), true, port.clone()));
             let rows = sums.update(ports);

@@ -13,7 +13,7 @@ use pipelines::tables::conntrack::Table;
 use switch::Switch;
 use tokio::sync::oneshot;
 
-use super::ports::{self, Sums};
+use super::ports::{self, NetworkTotals};
 use crate::show::connections::{protocol_label, state_label};
 use crate::show::counters::{self, Balanced, Counts, Learned};
 use crate::show::dns::Questions;
@@ -41,8 +41,8 @@ pub(super) struct MetricsSnapshot {
     pub(super) omitted: BTreeMap<&'static str, usize>,
     pub(super) learning: Learned,
     pub(super) learned_macs: usize,
-    pub(super) duplicates: usize,
-    pub(super) listeners: usize,
+    pub(super) duplicate_macs: usize,
+    pub(super) multicast_listeners: usize,
     pub(super) balancing: Balanced,
     pub(super) connections_limit: usize,
     /// Connections, by protocol and state.
@@ -85,7 +85,7 @@ const POOL_USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Reader {
     start_time: Duration,
-    sums: Option<Sums>,
+    sums: Option<NetworkTotals>,
 }
 
 impl Reader {
@@ -128,12 +128,12 @@ impl MetricsSnapshot {
             self.limited_rows("keys", keys::View::of(daemon).peers.into_iter(), |peer| peer);
         // A service has as many series as it has backends.
         let mut remaining_series = MAX_OBJECTS_PER_KIND;
-        let fits = |service: &&Arc<model::Service>| {
+        let is_within_limit = |service: &&Arc<model::Service>| {
             let has_room = remaining_series > 0;
             remaining_series = remaining_series.saturating_sub(service.backends().count().max(1));
             has_room
         };
-        let listed_services: Vec<_> = model.services.values().take_while(fits).collect();
+        let listed_services: Vec<_> = model.services.values().take_while(is_within_limit).collect();
         self.omitted.insert("services", model.services.len() - listed_services.len());
         self.services = services::View::of_services(switch, listed_services.into_iter());
     }
@@ -156,8 +156,8 @@ impl MetricsSnapshot {
         self.workers = workers::View::of(switch).map(|view| view.workers).unwrap_or_default();
         self.learning = counters::learned(plane.learning());
         self.learned_macs = plane.fdb().len();
-        self.duplicates = switch.duplicates().rows().count();
-        self.listeners = switch.snooper().rows().count();
+        self.duplicate_macs = switch.duplicates().rows().count();
+        self.multicast_listeners = switch.snooper().rows().count();
         self.balancing = counters::balanced(plane.balancing());
         self.connections_limit = plane.connections().capacity();
         self.dns_queries = plane.names().counters().into();

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn convergence_has_the_median_and_the_maximum() {
+    fn convergence_summary_reports_median_and_maximum_delay() {
         let convergence = Convergence::of([3, 1, 2].map(Duration::from_millis).into_iter(), 0);
         assert_eq!((convergence.median_us, convergence.slowest_us), (2_000, 3_000));
     }

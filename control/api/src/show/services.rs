@@ -116,7 +116,7 @@ impl View {
         connections: impl Iterator<Item = ((SegmentId, u8), SocketAddr, SocketAddr)>,
     ) {
         // In a port range, the offset from the service's port to the backend's port is constant, so it can be part of the key.
-        let path = |conntrack_key, service: SocketAddr, backend: SocketAddr| {
+        let key_of = |conntrack_key, service: SocketAddr, backend: SocketAddr| {
             (conntrack_key, backend.ip(), backend.port().wrapping_sub(service.port()))
         };
         let mut ranges = BTreeMap::new();
@@ -124,19 +124,19 @@ impl View {
             let Some(service) = listener.address else { continue };
             for (index, backend) in listener.backends.iter().enumerate() {
                 let Some(backend) = backend.address else { continue };
-                let path = path(listener.conntrack_key, service, backend);
+                let key = key_of(listener.conntrack_key, service, backend);
                 let range = (listener.last_port(service), row, index);
-                ranges.insert((path, Some(service.ip()), service.port()), range);
+                ranges.insert((key, Some(service.ip()), service.port()), range);
                 if listener.published.is_some() {
-                    ranges.entry((path, None, service.port())).or_insert(range);
+                    ranges.entry((key, None, service.port())).or_insert(range);
                 }
             }
         }
         for (conntrack_key, service, backend) in connections {
-            let (path, port) = (path(conntrack_key, service, backend), service.port());
+            let (key, port) = (key_of(conntrack_key, service, backend), service.port());
             let find = |address: Option<IpAddr>| {
                 let (_, range) =
-                    ranges.range((path, address, 0)..=(path, address, port)).next_back()?;
+                    ranges.range((key, address, 0)..=(key, address, port)).next_back()?;
                 Some(*range).filter(|(last, ..)| port <= *last)
             };
             if let Some((_, row, index)) = find(Some(service.ip())).or_else(|| find(None)) {
@@ -247,7 +247,7 @@ impl ViewBuilder<'_> {
                 address,
                 port_count: Some(port.count).filter(|count| *count > 1),
                 published: published.map(|published| published.mode().to_owned()),
-                taken_by: published.and_then(|_| self.program_at(port)),
+                taken_by: published.and_then(|_| self.conflicting_program(port)),
                 protocol: if *port == NO_PORT { "any" } else { protocol_name(port.protocol) }
                     .to_owned(),
                 backends: self.backends(service, port, v4, published),
@@ -271,7 +271,7 @@ impl ViewBuilder<'_> {
     }
 
     /// The name of a local program that already listens on one of the listener's published ports.
-    fn program_at(&self, listener: &service::Listener) -> Option<String> {
+    fn conflicting_program(&self, listener: &service::Listener) -> Option<String> {
         let mut ports = listener.published_ports()?.take(MAX_CHECKED_PORTS);
         let program = ports.find_map(|port| self.switch.ports.program_at(listener.protocol, port));
         program.map(ToOwned::to_owned)

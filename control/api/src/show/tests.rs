@@ -93,7 +93,7 @@ and 3 more; raise --limit to show them
 }
 
 #[test]
-fn wildcard_group_is_shown_as_all() {
+fn wildcard_multicast_group_is_shown_as_all() {
     let member = json!({ "group": "239.1.2.3", "expires": 257, "why": "member" });
     let listener = json!({ "network": "web", "port": "web-1" });
     let groups = rows(listener, [json!({ "why": "not_yet_known" }), member]);
@@ -106,7 +106,7 @@ web      239.1.2.3  web-1     257s  member
 }
 
 #[test]
-fn peers_and_associations_are_shown_in_columns() {
+fn peers_and_security_associations_are_shown_in_columns() {
     let peer = json!({
         "name": "host-b", "address": "192.0.2.12", "networks": ["db", "web"], "endpoints": 67,
         "mtu": 1450, "rx_packets": 1, "rx_bytes": 98, "tx_packets": 12, "tx_bytes": 3456, "drops": 0,
@@ -147,7 +147,7 @@ host-c  -              -       30s           -  no answer
 }
 
 #[test]
-fn hosts_and_their_roles_are_shown() {
+fn cluster_members_are_shown_with_their_roles() {
     let member = |number: u8, role: &str, state: &str| {
         json!({
             "host": number, "name": format!("host-{number}"), "role": role, "state": state,
@@ -219,7 +219,7 @@ top clients:
 }
 
 #[test]
-fn duplicates_show_the_home_port_and_the_other_port() {
+fn duplicate_macs_show_the_owning_port_and_the_conflicting_port() {
     let duplicate = json!({ "network": "web", "seen_at": "host-c", "count": 67, "age": 5 });
     let damped =
         json!({ "mac": "02:42:0a:00:09:41", "state": "damped", "belongs": "web-1", "held": 25 });
@@ -258,7 +258,7 @@ and more; raise --limit to show them
 }
 
 #[test]
-fn reasons_without_drops_are_omitted() {
+fn drop_reasons_with_a_zero_count_are_omitted() {
     let drop = |reason: &str, count: u64| {
         let ports = json!([{ "port": "web-1", "count": count }]);
         json!({ "reason": reason, "count": count, "ports": ports, "sentence": "It was." })

@@ -267,7 +267,7 @@ impl ClusterState {
             } else {
                 // Lease address blocks only if needed: a block could overlap addresses that Docker swarm assigns on other hosts.
                 let may_lease = blocks.iter().any(|block| block.first != block.last)
-                    || allocates_in(model, name);
+                    || may_allocate_addresses(model, name);
                 let (missing, surplus) = local_pool::rebalance(ipam, name, &blocks, since_epoch());
                 requests.extend(missing.into_iter().filter(|request| match request {
                     AllocRequest::Lease { .. } => may_lease,
@@ -321,7 +321,7 @@ fn is_auto_allocated(model: &Model, network: &str, address: IpAddr) -> bool {
 }
 
 /// Whether heddle may choose addresses for an endpoint or service of a network.
-fn allocates_in(model: &Model, network: &str) -> bool {
+fn may_allocate_addresses(model: &Model, network: &str) -> bool {
     let mut services = model.services.values().filter(|service| service.spec.network == network);
     model.endpoints_of(network).any(|endpoint| endpoint.spec.takes_more())
         || services.any(|service| service.spec.is_allocated())

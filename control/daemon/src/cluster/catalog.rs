@@ -22,7 +22,7 @@ pub(super) struct Catalog {
     pub(super) nodes: BTreeMap<HostId, SwarmObject>,
     /// The revisions of the networks that have been updated.
     pub(super) networks: BTreeMap<String, u64>,
-    envelopes: Vec<NetworkDefinition>,
+    raw_entries: Vec<NetworkDefinition>,
 }
 
 #[derive(Debug)]
@@ -35,13 +35,13 @@ pub(super) struct DefinedService {
 impl Catalog {
     /// Replaces the entries with those of a new view. Only changed services are parsed.
     pub(super) fn update(&mut self, view: &View) {
-        let envelopes = || view.networks.iter().filter(|network| CatalogEntry::is_in(network));
-        if envelopes().eq(&self.envelopes) {
+        let raw_entries = || view.networks.iter().filter(|network| CatalogEntry::is_in(network));
+        if raw_entries().eq(&self.raw_entries) {
             return;
         }
         let mut old_services = std::mem::take(self).services;
-        self.envelopes = envelopes().cloned().collect();
-        for entry in envelopes().filter_map(CatalogEntry::of) {
+        self.raw_entries = raw_entries().cloned().collect();
+        for entry in raw_entries().filter_map(CatalogEntry::of) {
             match entry {
                 CatalogEntry::Service(new) => {
                     let unchanged =
@@ -100,6 +100,6 @@ impl SharedState {
 }
 
 /// Whether a service belongs to the cluster, and not to one host.
-pub(super) fn is_defined(service: &config::Service) -> bool {
+pub(super) fn is_cluster_owned(service: &config::Service) -> bool {
     service.host.as_deref() == Some(CLUSTER_OWNER)
 }

@@ -1,4 +1,4 @@
-//! Convergence probes: they measure the time from an endpoint's creation on another host until the
+//! Reachability (convergence) probes: they measure the time from an endpoint's creation on another host until the
 //! first packet from this host reaches it.
 //!
 //! A host that learns of a new endpoint sends it a [`Greeting`] along the path of container
@@ -41,7 +41,7 @@ pub(crate) struct ConvergenceProbes {
     created_at: HashMap<String, Instant>,
     /// When this host joined each network, by VNI.
     joined_at: BTreeMap<u32, Instant>,
-    /// Keyed by host and VNI.
+    /// The probes that await a reply, by host and VNI.
     pending: BTreeMap<(HostId, u32), PendingProbe>,
     pub(crate) next_send: Option<Instant>,
     /// Convergence times, newest first.

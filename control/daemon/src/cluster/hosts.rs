@@ -106,8 +106,8 @@ impl RemoteHosts {
     /// The hosts whose backends load balancing avoids. Backends on a dead host get no new connections.
     /// Backends on a suspect host, or known only from the cache file, get them only as a last resort.
     pub(super) fn hosts_to_avoid(&self, now: Instant) -> impl Iterator<Item = (HostId, Avoidance)> {
-        let is_lasting = move |since| now.saturating_duration_since(since) >= SUSPICION_DELAY;
-        let suspect = self.suspect_since.iter().filter(move |(_, since)| is_lasting(**since));
+        let is_past_delay = move |since| now.saturating_duration_since(since) >= SUSPICION_DELAY;
+        let suspect = self.suspect_since.iter().filter(move |(_, since)| is_past_delay(**since));
         // Dead hosts are included because their endpoints stay in the model until the first update after the grace period.
         let dead = self.liveness.keys().filter(|host| self.is_dead(**host));
         let hosts = suspect.map(|(host, _)| host).chain(self.grace_periods.keys()).chain(dead);

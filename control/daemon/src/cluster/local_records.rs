@@ -14,7 +14,7 @@ use dataplane::ids::MacAddr;
 use model::store::DataKey;
 use model::{Endpoint, Model, Network, Origin, Service};
 
-use super::catalog::is_defined;
+use super::catalog::is_cluster_owned;
 use super::services::resolved_spec;
 use crate::kind::vni_of;
 
@@ -55,13 +55,13 @@ pub(super) struct PublishedRecords {
     data: Map<DataKey, String>,
     hosts: Vec<Item>,
     /// The records of services whose ownership has moved to the cluster, each with the time of the transfer.
-    handed_over: BTreeMap<String, (Item, Instant)>,
+    transferred: BTreeMap<String, (Item, Instant)>,
 }
 
 impl PublishedRecords {
     /// Whether the record of a service that moved to the cluster is still waiting to be withdrawn.
-    pub(super) fn has_handed_over(&self) -> bool {
-        !self.handed_over.is_empty()
+    pub(super) fn has_pending_withdrawals(&self) -> bool {
+        !self.transferred.is_empty()
     }
 
     /// Updates the records from the model and the plugin data. Returns whether they changed.
@@ -93,8 +93,8 @@ impl PublishedRecords {
             affected_services.extend(backend_services.map(|service| &service.spec.name));
         }
         let is_cluster_service =
-            |name: &String| model.services.get(name).is_some_and(|new| is_defined(&new.spec));
-        self.handed_over.retain(|name, (record, since)| {
+            |name: &String| model.services.get(name).is_some_and(|new| is_cluster_owned(&new.spec));
+        self.transferred.retain(|name, (record, since)| {
             let is_kept = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
             if !is_kept {
                 records.remove(record);
@@ -104,7 +104,7 @@ impl PublishedRecords {
         for (name, old, new) in model.services.changes(&self.services) {
             match old.and_then(|old| service(model, old)) {
                 Some(old) if is_cluster_service(name) => {
-                    self.handed_over.insert(name.clone(), (old, Instant::now()));
+                    self.transferred.insert(name.clone(), (old, Instant::now()));
                 }
                 Some(old) => records.remove(&old),
                 None => {}

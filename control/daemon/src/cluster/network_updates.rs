@@ -26,7 +26,9 @@ impl ClusterState {
         kind.check(&mut new)?;
         let [old_spec, new_spec] =
             [&old, &new].map(|body| config::Network::from_json(body.clone()).ok());
-        if !self.shared.has_catalog() || old_spec.map(fixed_part) != new_spec.map(fixed_part) {
+        if !self.shared.has_catalog()
+            || old_spec.map(immutable_settings) != new_spec.map(immutable_settings)
+        {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
         let (settings, expected) = (new.to_string(), self.shared.catalog_revision(kind, name));
@@ -55,7 +57,7 @@ impl ClusterState {
 
 /// The network settings that cannot be updated: the managers' allocations depend on them, or all
 /// hosts would have to change them at the same moment.
-fn fixed_part(network: config::Network) -> impl PartialEq {
+fn immutable_settings(network: config::Network) -> impl PartialEq {
     let overlay = network.overlay.map(|overlay| (overlay.vni, overlay.encrypted));
     (network.name, network.driver, network.subnets, network.reserved, overlay)
 }

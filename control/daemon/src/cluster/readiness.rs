@@ -11,20 +11,16 @@ use crate::reconcile::LocalState;
 /// Why an overlay does not connect this host to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Unready {
-    /// This host is not a member.
     #[error("this host is in no cluster: run `heddle cluster init` or `heddle cluster join`")]
     NoCluster,
-    /// This host lacks the network.
     #[error("the configuration file has no such network")]
     Undefined,
-    /// The managers have not stored the network yet, or this host has not applied its VNI.
     #[error("the cluster has not allocated its VNI yet")]
     Pending,
-    /// The hosts disagree about this key.
     #[error("its `{0}` differs from the cluster's: correct the configuration file and restart")]
     Differs(&'static str),
-    /// The host's own programs would not reach the endpoints.
     #[error("the host has no route to {0}: see `heddle show networks`")]
     NoRoute(IpNet),
 }

@@ -20,7 +20,7 @@ use model::{Desired, Model, Origin, Service, Stored};
 use serde_json::{Value, json};
 use switch::compile::NextServices;
 
-use super::catalog::{CLUSTER_OWNER, is_defined};
+use super::catalog::{CLUSTER_OWNER, is_cluster_owned};
 use super::defined_services::is_same_service;
 use super::state::{ClusterState, SharedState};
 use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni, vni_of};
@@ -42,7 +42,7 @@ pub(super) struct RemoteServices {
     advertised: BTreeMap<HostId, AdvertisedServices>,
     /// The backends that fail their health checks on each host, with their services' names.
     failing: BTreeMap<HostId, BTreeSet<(String, BackendTarget)>>,
-    /// Keyed by service name.
+    /// The remote services that are applied on this host, by name.
     applied: BTreeMap<String, config::Service>,
     /// The logged reason for each service that is not applied because it is invalid or in conflict, by its log label.
     excluded: BTreeMap<String, String>,
@@ -50,7 +50,7 @@ pub(super) struct RemoteServices {
     duplicates: BTreeSet<String>,
     /// The services whose records have changed and are not applied yet.
     pending: BTreeSet<(HostId, String)>,
-    /// The services that were last closed for their removal, or for that of ports.
+    /// The services that refuse new connections ahead of their removal, or of the removal of some of their ports.
     closed: BTreeSet<String>,
     /// The `closed` services whose connections are still being reset, each with the time at which to continue.
     pub(super) closing: BTreeMap<String, Instant>,
@@ -70,7 +70,7 @@ struct ConflictResolution {
     /// The reason for each excluded service, by its log label.
     excluded: BTreeMap<String, String>,
     duplicates: BTreeSet<String>,
-    claims: Claims,
+    claims: ClaimedResources,
 }
 
 impl ConflictResolution {
@@ -132,7 +132,7 @@ impl RemoteServices {
     }
 
     /// The number of services to add, change or remove to reach `desired`.
-    fn differences(&self, desired: &BTreeMap<String, config::Service>) -> usize {
+    fn count_changes(&self, desired: &BTreeMap<String, config::Service>) -> usize {
         let changed =
             desired.iter().filter(|(name, service)| self.applied.get(*name) != Some(*service));
         changed.count() + self.applied.keys().filter(|&name| !desired.contains_key(name)).count()
@@ -252,11 +252,11 @@ impl RemoteServices {
             [] => {
                 let withdrawn = self.applied.contains_key(name).then(|| (name.to_owned(), None));
                 self.withdraw(local, state, &withdrawn.into_iter().collect());
-                // A full resolution takes care of other changes while the service stays.
+                // While the service's connections are being reset, fall back to resolving conflicts among all services.
                 self.closing.is_empty().then_some(())
             }
             [((_, vni), Ok(service))] => {
-                let service = localized(local.model(), service, &member.name, *vni);
+                let service = to_local_spec(local.model(), service, &member.name, *vni);
                 let service = service.filter(|service| !local.switch().loses_ports(service))?;
                 self.put_service(local, state, service).ok()
             }
@@ -276,7 +276,7 @@ impl RemoteServices {
             is_closed.then(|| (name.clone(), next.cloned()))
         });
         let withdrawn: NextServices = withdrawn.collect();
-        if self.differences(&accepted) > MAX_INCREMENTAL_CHANGES {
+        if self.count_changes(&accepted) > MAX_INCREMENTAL_CHANGES {
             self.close(local, &withdrawn);
             if !self.closing.is_empty() {
                 return;
@@ -336,7 +336,7 @@ impl RemoteServices {
         self.closed = &self.closed - &finished;
     }
 
-    /// Resets the connections of the `withdrawn` services or ports, and reopens those that have returned.
+    /// Resets the connections of the `withdrawn` services or ports, and reopens the closed ones that are advertised again.
     fn close(&mut self, local: &mut LocalState, withdrawn: &NextServices) {
         let names = withdrawn.keys().cloned().collect();
         local.reopen_services(&(&self.closed - &names));
@@ -409,8 +409,8 @@ impl RemoteServices {
                 resolution.excluded.insert(title("…", host), reason);
             }
             for ((name, vni), service) in advertised.iter().take(MAX_SERVICES_PER_HOST) {
-                let localize = |service| localized(local.model(), service, host, *vni);
-                let service = service.as_ref().map(localize).map_err(String::clone).transpose();
+                let to_local = |service| to_local_spec(local.model(), service, host, *vni);
+                let service = service.as_ref().map(to_local).map_err(String::clone).transpose();
                 service.into_iter().for_each(|service| resolution.add(name, host, service));
             }
         }
@@ -467,7 +467,7 @@ impl RemoteServices {
 
 /// Another host's service with its owner and the local name of its network; `None` if this host
 /// has not joined the network.
-fn localized(
+fn to_local_spec(
     model: &Model,
     spec: &config::Service,
     host: &str,
@@ -479,19 +479,20 @@ fn localized(
 
 /// The names, VIPs and published ports that services have taken.
 #[derive(Default)]
-struct Claims {
+struct ClaimedResources {
     names: HashMap<String, config::Service>,
     addresses: HashMap<(String, IpAddr), String>,
     published: PortClaims,
 }
 
-impl Claims {
+impl ClaimedResources {
     /// Claims a service's name, VIPs and ports. Returns false for a duplicate of a service that has
     /// already claimed them, and a description of any conflict as the error.
     fn claim(&mut self, service: config::Service) -> Result<bool, String> {
         if let Some(other) = self.names.get(&service.name) {
-            let is_handed_over = is_defined(other) && is_same_service(other, &service);
-            if is_handed_over || (config::Service { host: other.host.clone(), ..service }) == *other
+            let is_cluster_copy = is_cluster_owned(other) && is_same_service(other, &service);
+            if is_cluster_copy
+                || (config::Service { host: other.host.clone(), ..service }) == *other
             {
                 return Ok(false);
             }

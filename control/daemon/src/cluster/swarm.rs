@@ -53,7 +53,7 @@ pub(super) struct SwarmService {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct SwarmChanges {
-    /// By service. Removals come first, because they free addresses and ports.
+    /// The changes, each with its service's name. Removals come first, because they free addresses and ports.
     pub changes: Vec<(String, CatalogChange)>,
     /// The services that cannot be defined.
     pub errors: BTreeMap<String, Error>,

@@ -54,9 +54,9 @@ struct Announcement {
 
 #[derive(Debug, Default)]
 pub(super) struct AnnouncedTasks {
-    /// By VNI and address.
+    /// The announced tasks, by VNI and address.
     tasks: HashMap<(u32, IpAddr), Announcement>,
-    /// By VNI and service ID.
+    /// The tasks' addresses, by VNI and service ID.
     addresses: HashMap<(u32, String), Vec<IpAddr>>,
     /// The VNI and address of each endpoint on a host that announces tasks. One without an announcement
     /// belongs to a container that has exited or not started yet.

@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::testing::TestDaemon;
 
 /// An underlay that waits for its device, a network over it, and an endpoint.
-pub(super) const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
+pub(super) const OVERLAY: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 5000\n\
                    subnets = [\"10.9.0.0/24\"]\n\
                    [[port]]\nnetwork = \"far\"\nname = \"own\"\nkind = \"memory\"\n\

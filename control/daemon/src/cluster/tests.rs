@@ -9,7 +9,7 @@ use cluster::records::{Item, RemoteRecords};
 use cluster::{ClusterEvent, HostId, Liveness, NodeInfo};
 use serde_json::json;
 
-use super::testing::{FAR, endpoint};
+use super::testing::{OVERLAY, endpoint};
 use crate::Kind;
 use crate::testing::TestDaemon;
 use crate::tests::{assert_refused, endpoint_at, memory_endpoint};
@@ -43,8 +43,8 @@ fn peers(node: &TestDaemon) -> Vec<String> {
 }
 
 #[test]
-fn members_become_peers_and_their_endpoints_remotes() {
-    let mut node = TestDaemon::new(FAR);
+fn cluster_members_become_peers_and_their_endpoints_are_imported() {
+    let mut node = TestDaemon::new(OVERLAY);
     // Records may arrive before the view that has their host.
     node.set_records(2, records(5000, &[("web", 20), ("db", 21)]));
     assert!(remotes(&node).is_empty());
@@ -61,7 +61,7 @@ fn members_become_peers_and_their_endpoints_remotes() {
     node.set_records(2, records(5000, &[("web", 22)]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.22/24", expected[2]]);
 
-    let restarted = node.after_crash(FAR).unwrap();
+    let restarted = node.after_crash(OVERLAY).unwrap();
     assert_eq!((peers(&restarted), remotes(&restarted).len()), (peers(&node), 0));
     node.set_view(node.view(&[1, 3]));
     assert_eq!([peers(&node), remotes(&node)], [["host-3"], [expected[2]]]);
@@ -71,7 +71,7 @@ fn members_become_peers_and_their_endpoints_remotes() {
 
 /// A daemon that has a view of these hosts, and the endpoint `web` of host 2.
 fn with_remote_endpoint(hosts: &[u8]) -> TestDaemon {
-    let mut node = TestDaemon::member_of(hosts, FAR);
+    let mut node = TestDaemon::member_of(hosts, OVERLAY);
     node.set_records(2, records(5000, &[("web", 20)]));
     node
 }
@@ -94,7 +94,7 @@ fn member_with_new_address_keeps_its_peer_and_remotes() {
 fn dead_host_stays_dead_across_hot_restart_until_it_is_alive() {
     let mut node = with_remote_endpoint(&[1, 2]);
     node.set_liveness(2, Liveness::Dead);
-    let mut restarted = node.after_hot_restart(FAR);
+    let mut restarted = node.after_hot_restart(OVERLAY);
     restarted.resync();
     for (liveness, count) in [(Liveness::Suspect, 0), (Liveness::Alive, 1)] {
         restarted.set_liveness(2, liveness);
@@ -113,7 +113,7 @@ fn node_info_has_listen_and_advertised_addresses() {
     ] {
         let cluster = listen.map(|listen| format!("[cluster]\nlisten = {listen:?}\n"));
         let tables = format!("{}[underlay]\n{advertise}", cluster.unwrap_or_default());
-        let node = TestDaemon::new(&FAR.replace("[underlay]", &tables));
+        let node = TestDaemon::new(&OVERLAY.replace("[underlay]", &tables));
         let NodeInfo { listen, address, underlay, .. } = node.daemon.introduction().unwrap();
         assert_eq!(format!("{listen} {address} {underlay:?}"), expected);
     }
@@ -121,7 +121,7 @@ fn node_info_has_listen_and_advertised_addresses() {
 
 #[test]
 fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], FAR);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY);
     node.set_records(2, records(5000, &[("web", 20)]));
     node.set_records(3, records(5000, &[("web", 20), ("db", 21)]));
     assert_eq!(remotes(&node)[1], "`web` on `host-2` 10.9.0.20/24");
@@ -136,8 +136,8 @@ fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
 }
 
 #[test]
-fn removing_a_network_removes_its_cluster_remotes() {
-    let mut node = TestDaemon::member_of(&[1, 2], FAR);
+fn removing_a_network_removes_its_remote_endpoints() {
+    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY);
     let network =
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
     node.add(Kind::Network, network);
@@ -149,17 +149,17 @@ fn removing_a_network_removes_its_cluster_remotes() {
     node.daemon.remove(Kind::Endpoint, "on-it").unwrap();
     node.daemon.remove(Kind::Network, "db").unwrap();
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
-    let (underlay, _) = FAR.split_once("[[network]]").unwrap();
+    let (underlay, _) = OVERLAY.split_once("[[network]]").unwrap();
     node.configure(underlay);
     assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
-    node.configure(FAR);
+    node.configure(OVERLAY);
     node.daemon.reload().unwrap();
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
 }
 
 #[test]
 fn cluster_network_is_created_locally_for_its_first_endpoint() {
-    let mut node = TestDaemon::member_of(&[1, 2], FAR);
+    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY);
     let networks = [("db", 7000, "10.8.0.0/24")];
     node.set_networks(&networks);
     let inspected = node.daemon.inspect(Kind::Network, "db").unwrap();
@@ -189,8 +189,8 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
 }
 
 #[test]
-fn file_network_without_vni_takes_the_cluster_assigned_vni() {
-    let config = FAR.replace("vni = 5000\n", "");
+fn configured_network_without_vni_takes_the_cluster_assigned_vni() {
+    let config = OVERLAY.replace("vni = 5000\n", "");
     let mut node = TestDaemon::member_of(&[1, 2], &config);
     let vni = |node: &TestDaemon| node.applied().networks["far"].vni;
     assert_eq!(vni(&node).unwrap().to_u32(), 4096);
@@ -198,14 +198,14 @@ fn file_network_without_vni_takes_the_cluster_assigned_vni() {
     assert_eq!(vni(&node).unwrap().to_u32(), 7000);
     node.set_records(2, records(7000, &[("web", 20)]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
-    node.configure(FAR);
+    node.configure(OVERLAY);
     node.daemon.reload().unwrap();
     assert_eq!(vni(&node).unwrap().to_u32(), 5000, "the file's VNI wins");
 }
 
 #[test]
-fn dead_host_remotes_are_removed_until_it_returns() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], FAR);
+fn endpoints_of_a_dead_host_are_removed_until_it_returns() {
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY);
     node.set_records(2, records(5000, &[("web", 20)]));
     node.set_records(3, records(5000, &[("db", 21), ("web", 20)]));
     let initial = ["`db` on `host-3` 10.9.0.21/24", "`web` on `host-2` 10.9.0.20/24"];
@@ -225,8 +225,8 @@ fn dead_host_remotes_are_removed_until_it_returns() {
 }
 
 #[test]
-fn probe_counts_as_unanswered_only_for_existing_endpoint_on_live_host() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3, 4], FAR);
+fn reachability_probe_timeout_counts_only_for_an_existing_endpoint_on_a_live_host() {
+    let mut node = TestDaemon::member_of(&[1, 2, 3, 4], OVERLAY);
     for host in 2..=4 {
         node.set_records(host.into(), records(5000, &[("web", 10 * host), ("db", 10 * host + 1)]));
     }
@@ -247,7 +247,7 @@ fn probe_counts_as_unanswered_only_for_existing_endpoint_on_live_host() {
 
 /// After an upgrade, a host's networks are synchronised one after the other.
 #[test]
-fn records_of_an_awaited_network_stay_until_it_is_synchronised() {
+fn old_remote_endpoints_stay_until_their_network_is_synchronised() {
     let mut node = with_remote_endpoint(&[1, 2]);
     for (awaited, count) in [([5000].into(), 1), ([6000].into(), 0)] {
         let update = RemoteRecords { awaited, ..RemoteRecords::default() };
@@ -258,8 +258,8 @@ fn records_of_an_awaited_network_stay_until_it_is_synchronised() {
 }
 
 #[test]
-fn records_of_a_rejected_peer_apply_once_it_is_accepted() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], FAR);
+fn endpoints_of_a_conflicting_peer_are_applied_once_the_conflict_ends() {
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY);
     node.edit_view(|view| move_member(view, 2, 3));
     node.set_records(2, records(5000, &[("web", 20)]));
     assert!(remotes(&node).is_empty());
@@ -268,8 +268,8 @@ fn records_of_a_rejected_peer_apply_once_it_is_accepted() {
 }
 
 #[test]
-fn yielded_address_is_replaced_by_a_stable_new_one() {
-    let mut node = TestDaemon::new(FAR);
+fn endpoint_that_loses_an_address_conflict_gets_a_stable_new_address() {
+    let mut node = TestDaemon::new(OVERLAY);
     node.add(Kind::Endpoint, memory_endpoint("far", "x"));
     let address = |node: &TestDaemon, name| node.applied().endpoints[name].addresses[0].addr();
     let (old_address, static_address) = (address(&node, "x"), address(&node, "own"));
@@ -284,7 +284,7 @@ fn yielded_address_is_replaced_by_a_stable_new_one() {
 
 #[test]
 fn local_network_with_a_cluster_network_name_stays_local() {
-    let mut node = TestDaemon::member_of(&[1, 2], FAR);
+    let mut node = TestDaemon::member_of(&[1, 2], OVERLAY);
     let bridge = json!({ "name": "db", "driver": "bridge", "subnets": ["10.8.0.0/24"] });
     node.add(Kind::Network, bridge);
     let app = ("app", 7002, "10.6.0.0/24");
@@ -303,7 +303,7 @@ fn local_network_with_a_cluster_network_name_stays_local() {
 #[test]
 fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     const ENDPOINTS: u16 = 3_000;
-    let config = FAR.replace("10.9.0.0/24", "10.9.0.0/16").replace("10.9.0.9/24", "10.9.0.9");
+    let config = OVERLAY.replace("10.9.0.0/24", "10.9.0.0/16").replace("10.9.0.9/24", "10.9.0.9");
     let mut node = TestDaemon::member_of(&[1, 2, 3], &config);
     let record = |host: u16, number: u16| {
         endpoint(5000, &format!("web-{number}"), (0x1000 * (host - 2) + number).to_be_bytes(), 16)
@@ -349,8 +349,8 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
 }
 
 #[test]
-fn applied_remotes_keep_their_addresses_in_a_bulk_update() {
-    let mut node = TestDaemon::member_of(&[1, 2, 3], FAR);
+fn existing_remote_endpoints_keep_their_addresses_in_a_bulk_update() {
+    let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY);
     let names: Vec<String> = (0..30).map(|number| format!("web-{number}")).collect();
     let endpoints = |count| -> Vec<(&str, u8)> {
         names.iter().zip(20..).take(count).map(|(name, last_octet)| (&**name, last_octet)).collect()
@@ -369,7 +369,7 @@ fn applied_remotes_keep_their_addresses_in_a_bulk_update() {
 
 #[test]
 fn rejected_peer_is_not_retried_without_a_change() {
-    let config = format!("{FAR}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n");
+    let config = format!("{OVERLAY}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n");
     let mut node = TestDaemon::member_of(&[1, 2, 3], &config);
     node.set_records(2, records(5000, &[("web-1", 20)]));
     let topology = &node.daemon.cluster.topology;

@@ -36,7 +36,7 @@ const TRAFFIC_WINDOW: Duration = Duration::from_secs(5);
 /// The tunnels to live members in the networks that have services.
 #[derive(Debug, Default)]
 pub(super) struct TunnelMonitor {
-    /// By the peer's port, and whether the tunnel is encrypted.
+    /// The monitored tunnels, keyed by the peer's port and whether the tunnel is encrypted.
     tunnels: BTreeMap<(PortId, bool), (Path, ProbeState)>,
     /// Whether `tunnels` has to be derived from the model again.
     is_outdated: bool,

@@ -93,40 +93,28 @@ pub struct Report {
 
 /// The reason that a hot restart failed. The old process keeps running.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The new executable cannot be started.
     #[error("cannot start {}: {source}", path.display())]
-    Start {
-        /// The executable's path.
-        path: PathBuf,
-        /// The operating system's error.
-        source: io::Error,
-    },
-    /// The new process refused, for this reason.
+    Start { path: PathBuf, source: io::Error },
     #[error("the new process refused to take over: {0}")]
     Refused(String),
-    /// The new process exited without a message.
     #[error("the new process exited before it took over ({0}): see the log")]
     Ended(ExitStatus),
-    /// The new process timed out.
     #[error("the new process did not respond within {0:?}")]
     Silent(Duration),
-    /// The new heddle is a child of the started program, not that program itself.
     #[error(
         "the new heddle (pid {0}) is a child of the program that was started: the wrapper must \
          `exec` it"
     )]
     Indirect(u32),
-    /// A message was malformed or out of order.
     #[error("unexpected message in the hot restart protocol")]
     Confused,
-    /// The socket between the processes failed.
     #[error("the connection between the old and the new process failed: {0}")]
     Broken(#[from] io::Error),
     /// Ports and tables cannot be exported.
     #[error(transparent)]
     Legacy(#[from] PlaneHandoffError),
-    /// A worker thread has exited.
     #[error(transparent)]
     Worker(#[from] WorkerError),
     /// The daemon cannot export or import its state.
@@ -135,7 +123,6 @@ pub enum Error {
     /// Standard input is not a socket to an old process.
     #[error("`--take-over` is internal to a hot restart: use `heddle upgrade`")]
     Alone,
-    /// The old process uses another protocol version.
     #[error(
         "the running heddle uses hot restart protocol version {0}, and this one version \
          {PROTOCOL}: stop it, then start this one"

@@ -171,7 +171,7 @@ impl NewProcess {
         self.channel.set_timeout(timeout)?;
         match self.channel.receive_message() {
             Ok(HandoffMessage::Refused(reason)) => Err(Error::Refused(reason)),
-            Err(Error::Broken(error)) => Err(self.diagnose(error, timeout)),
+            Err(Error::Broken(error)) => Err(self.classify_error(error, timeout)),
             result => result,
         }
     }
@@ -186,7 +186,7 @@ impl NewProcess {
     }
 
     /// Classifies a socket error as a timeout, an exit of the new process, or a broken channel.
-    fn diagnose(&mut self, error: io::Error, timeout: Duration) -> Error {
+    fn classify_error(&mut self, error: io::Error, timeout: Duration) -> Error {
         if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
             return Error::Silent(timeout);
         }

@@ -66,7 +66,7 @@ impl LocalState {
     pub(super) fn prune_records(&mut self) {
         let is_kept = |name: &String| {
             self.model().networks.contains_key(name)
-                || self.skipped.iter().any(|skipped| is_unplaced_network(skipped, name))
+                || self.skipped.iter().any(|skipped| is_skipped_network(skipped, name))
         };
         let ids = self.plugin_data.records.keys();
         let orphans: Vec<_> = ids.filter(|id| !is_kept(&id.network)).cloned().collect();
@@ -81,7 +81,7 @@ impl LocalState {
     }
 }
 
-fn is_unplaced_network(skipped: &Skipped, name: &str) -> bool {
+fn is_skipped_network(skipped: &Skipped, name: &str) -> bool {
     matches!(skipped, Skipped::Unplaced { object, .. }
         if Kind::of(object) == Kind::Network && object.name() == name)
 }

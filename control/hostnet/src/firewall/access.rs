@@ -6,7 +6,7 @@ use config::{Firewall, GatewayMode};
 use ipnet::IpNet;
 
 use super::iptables::Allow;
-use super::names::is_plain;
+use super::names::is_plain_name;
 use super::packet::Version;
 use super::report::Traffic;
 use crate::{Networks, Setup, Transit};
@@ -36,7 +36,7 @@ impl Access {
         let is_used = self.subnets.iter().any(|subnet| subnet.addr().is_ipv4() == is_v4);
         let mut devices = BTreeMap::from_iter(is_used.then(|| (self.device.clone(), false)));
         let mut rules = Vec::new();
-        for device in networks.devices.iter().filter(|device| is_plain(&device.name)) {
+        for device in networks.devices.iter().filter(|device| is_plain_name(&device.name)) {
             if is_used && device.is_on_link {
                 let all_taps = || format!("{}+", networks.prefix);
                 let name = if device.is_bridge { device.name.clone() } else { all_taps() };
@@ -51,7 +51,7 @@ impl Access {
             let rule = if is_open { Allow::AllTo(name.clone()) } else { Allow::To(name.clone()) };
             rules.extend([Allow::From(name), rule]);
         }
-        rules.retain(|_| self.adds_rules && is_plain(&self.device));
+        rules.retain(|_| self.adds_rules && is_plain_name(&self.device));
         rules
     }
 

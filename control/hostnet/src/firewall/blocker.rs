@@ -54,10 +54,10 @@ impl Blocker {
     }
 
     pub(super) fn with_fix(self, table: &Table, packet: &Packet, stage: &Stage) -> Self {
-        let is_zoned = table.is_firewalld()
+        let uses_zones = table.is_firewalld()
             && matches!(stage.hook, Hook::Input | Hook::Forward)
             && packet.connection == Connection::New;
-        let fix = match is_zoned {
+        let fix = match uses_zones {
             true => firewalld_fix(table, &self.chain, packet),
             // An appended rule overrides only the chain's policy.
             false => self.rule.is_none().then(|| append_command(table, &self.chain, packet, stage)),
@@ -104,12 +104,12 @@ enum Scope {
 }
 
 fn scope(packet: &Packet, stage: &Stage) -> Scope {
-    let is_early = matches!(stage.hook, Hook::Prerouting);
+    let is_prerouting = matches!(stage.hook, Hook::Prerouting);
     match (&packet.output, packet.connection) {
         (None, _) if packet.subnet.is_some() => Scope::Input,
         (Some(_), Connection::New) => Scope::Input,
-        (None, _) if !is_early => Scope::Service,
-        _ if !is_early => Scope::Output,
+        (None, _) if !is_prerouting => Scope::Service,
+        _ if !is_prerouting => Scope::Output,
         (_, Connection::Reply) if stage.is_tracked() => Scope::Replies,
         (Some(_), _) if packet.original == Original::Same => Scope::Input,
         _ => Scope::LocalDestination,

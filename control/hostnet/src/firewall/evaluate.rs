@@ -51,7 +51,7 @@ impl Table {
         let certain_stage = stage(false);
         // A NAT chain sees no replies. The rule listing lacks the chain's type, so infer it from the priority and the actions.
         let may_be_skipped = packet.connection == Connection::Reply
-            && (certain_stage.is_at_nat()
+            && (certain_stage.has_nat_priority()
                 || chain.rules.iter().any(|rule| rule.action == Action::Translate));
         match run(&certain_stage) {
             Outcome::Blocked(blocker) if may_be_skipped => Outcome::Unknown(blocker),

@@ -1,13 +1,13 @@
 //! Names of devices, tables and chains in other programs' rules and in suggested commands.
 
 /// Whether a name matches `[A-Za-z0-9_][A-Za-z0-9_.-]*`, and so is no pattern, option or syntax.
-pub(super) fn is_plain(name: &str) -> bool {
+pub(super) fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with(['.', '-']) && name.chars().all(is_plain_character)
 }
 
 /// Why heddle adds no allow rules for `device`, if its name is the obstacle.
 pub fn unusable_name(device: &str) -> Option<String> {
-    (!is_plain(device)).then(|| {
+    (!is_plain_name(device)).then(|| {
         format!(
             "no allow rules are added for the device {device:?}: other firewalls may read a name \
              outside [A-Za-z0-9_][A-Za-z0-9_.-]* as a pattern or an option"
@@ -32,9 +32,13 @@ pub(super) fn iptables_device(name: &str) -> String {
 /// A table or chain as an argument of `nft`, which parses its arguments again. Its syntax has no
 /// escape for a double quote.
 pub(super) fn nft_word(name: &str) -> String {
-    let is_bare = is_plain(&name.replace('/', "_"))
+    let needs_no_quotes = is_plain_name(&name.replace('/', "_"))
         && name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
-    if is_bare { name.to_owned() } else { shell_word(&format!("\"{}\"", name.replace('"', "?"))) }
+    if needs_no_quotes {
+        name.to_owned()
+    } else {
+        shell_word(&format!("\"{}\"", name.replace('"', "?")))
+    }
 }
 
 /// The match of `nft` for a device; `side` is `iif` or `oif`. The index replaces a name that has

@@ -13,15 +13,15 @@ use super::ruleset::Ruleset;
 /// The headers of a packet between heddle and the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
-    /// Its source address.
+    /// The packet's source address.
     pub source: IpAddr,
-    /// Its destination address.
+    /// The packet's destination address.
     pub destination: IpAddr,
-    /// Its IP protocol number.
+    /// The packet's IP protocol number.
     pub protocol: u8,
-    /// Its source and destination port, if the protocol has ports.
+    /// The packet's source and destination port, if the protocol has ports.
     pub ports: Option<(u16, u16)>,
-    /// Whether it starts a connection.
+    /// Whether the packet starts a connection.
     pub is_new: bool,
 }
 

@@ -12,23 +12,23 @@ use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 /// may not match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
-    /// Its IP version.
+    /// The packet's IP version.
     pub version: Version,
-    /// The device that received it.
+    /// The device that received the packet.
     pub input: Device,
-    /// The device that it is routed to; `None` if it is for this host (the input hook).
+    /// The device that the packet is routed to; `None` if it is for this host (the input hook).
     pub output: Option<Device>,
-    /// Its source address.
+    /// The packet's source address.
     pub source: Option<IpAddr>,
-    /// Its destination address, after DNAT.
+    /// The packet's destination address, after DNAT.
     pub destination: Option<IpAddr>,
-    /// Its IP protocol number. An ICMP packet is an echo request or reply.
+    /// The packet's IP protocol number. An ICMP packet is an echo request or reply.
     pub protocol: u8,
-    /// Its source port.
+    /// The packet's source port.
     pub source_port: Option<u16>,
-    /// Its destination port.
+    /// The packet's destination port.
     pub destination_port: Option<u16>,
-    /// Its conntrack state.
+    /// The packet's conntrack state.
     pub connection: Connection,
     /// The destination address on arrival, before any NAT.
     pub original: Original,
@@ -79,9 +79,9 @@ pub enum Connection {
 /// A network device. The default value matches no rule that names a device.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Device {
-    /// Its name.
+    /// The device's name.
     pub name: String,
-    /// Its index; 0 if it does not exist.
+    /// The device's index; 0 if it does not exist.
     pub index: u32,
 }
 

@@ -14,28 +14,15 @@ use super::ruleset::Backend;
 
 /// Why an external program failed.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ProgramError {
-    /// It is in no directory of `PATH` and in no system directory.
+    /// The program is in no directory of `PATH` and in no system directory.
     #[error("{0} is not installed")]
     Missing(String),
-    /// It could not be started, or did not finish in time.
     #[error("cannot run `{command}`: {source}")]
-    Run {
-        /// The command line.
-        command: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// It reported an error.
+    Run { command: String, source: io::Error },
     #[error("`{command}` failed ({status}): {message}")]
-    Failed {
-        /// The command line.
-        command: String,
-        /// Its exit status.
-        status: ExitStatus,
-        /// Its standard error output.
-        message: String,
-    },
+    Failed { command: String, status: ExitStatus, message: String },
 }
 
 impl ProgramError {

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use netdev::netlink::nftables::Hook;
 
-use super::names::is_plain;
+use super::names::is_plain_name;
 use super::packet::{ESTABLISHED, Field, Packet, Version, XT_DNAT};
 use super::shared_link::device_names;
 use super::stage::Stage;
@@ -37,7 +37,7 @@ pub(super) enum Backend {
 pub(super) struct Chain {
     /// The [`Hook`] of a base chain.
     pub hook: Option<u32>,
-    /// Its priority in that hook.
+    /// A base chain's priority in its netfilter hook.
     pub priority: i32,
     /// Whether the policy is drop.
     pub drops: bool,
@@ -94,7 +94,7 @@ impl Ruleset {
     }
 
     pub(super) fn add_allow_rules(&mut self, device: &str) {
-        if !is_plain(device) {
+        if !is_plain_name(device) {
             return;
         }
         // `Allow::From` and `Allow::To`, in the form in which they are read back from the kernel.

@@ -136,13 +136,13 @@ fn link_rules_in_chain(
         return Vec::new();
     }
     let device_name = format!("{device}\0").into_bytes();
-    let is_link = |name: &[u8]| {
+    let is_shared_link = |name: &[u8]| {
         let name = name.split_inclusive(|byte| *byte == 0).next().unwrap_or_default();
         !name.is_empty() && device_name.starts_with(name) && !prefix.as_bytes().starts_with(name)
     };
     let index = Device::named(device).index.to_ne_bytes();
     let describe = |condition: &Condition| {
-        if device_names(condition).any(is_link) || has_index(condition, index) {
+        if device_names(condition).any(is_shared_link) || has_index(condition, index) {
             let advice =
                 format!("add the same rule for the networks' devices, `{prefix}+` or `{prefix}*`");
             return Some((format!("the device {device}"), advice));
@@ -195,9 +195,9 @@ fn link_address(condition: &Condition) -> Option<IpAddr> {
         return None;
     };
     let [range] = &ranges[..] else { return None };
-    let is_named = |(address, length): &(IpAddr, usize)| {
+    let is_matched = |(address, length): &(IpAddr, usize)| {
         *offset == Version::of(*address).select(16, 24)
             && range.start().starts_with(&octets(*address)[..*length])
     };
-    LINK_ADDRESSES.into_iter().find(is_named).map(|(address, _)| address)
+    LINK_ADDRESSES.into_iter().find(is_matched).map(|(address, _)| address)
 }

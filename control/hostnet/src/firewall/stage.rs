@@ -45,13 +45,13 @@ impl Stage {
             if !is_translated {
                 packet.destination = original;
             } else if priority <= DNAT_PRIO {
-                let is_before = priority < DNAT_PRIO;
-                packet.destination = original.filter(|_| is_before);
-                destination_type = is_before.then(|| LOCAL.to_ne_bytes().to_vec());
+                let is_before_dnat = priority < DNAT_PRIO;
+                packet.destination = original.filter(|_| is_before_dnat);
+                destination_type = is_before_dnat.then(|| LOCAL.to_ne_bytes().to_vec());
                 match routed_packet.connection {
                     // Masquerading keeps the port only if it is free.
                     Connection::Reply if !assume_probable => packet.destination_port = None,
-                    Connection::Dnat if is_before => packet.connection = Connection::New,
+                    Connection::Dnat if is_before_dnat => packet.connection = Connection::New,
                     Connection::Dnat => is_nat_status_known = false,
                     _ => {}
                 }
@@ -74,7 +74,7 @@ impl Stage {
     }
 
     /// Whether NAT chains have this priority by convention.
-    pub(super) fn is_at_nat(&self) -> bool {
+    pub(super) fn has_nat_priority(&self) -> bool {
         matches!(
             (self.hook, self.priority),
             (Hook::Prerouting, DNAT_PRIO) | (Hook::Postrouting, SNAT_PRIO)

@@ -218,7 +218,7 @@ fn native_nftables_rules_are_evaluated() {
 }
 
 #[test]
-fn the_suggested_commands_allow_the_traffic() {
+fn suggested_firewall_commands_unblock_the_traffic() {
     let nft_script = "nft add table inet own; for hook in forward input; do
         nft add chain inet own $hook \"{ type filter hook $hook priority 0; policy drop; }\"; done";
     let iptables = "for chain in FORWARD INPUT; do iptables-nft -P $chain DROP; done";
@@ -238,7 +238,7 @@ fn the_suggested_commands_allow_the_traffic() {
 }
 
 #[test]
-fn no_suggested_command_overrides_a_rule() {
+fn no_suggested_fix_overrides_an_administrators_drop_rule() {
     let nft_script = "nft 'add table ip own
         add chain ip own through { type filter hook forward priority 0; policy drop; }
         add rule ip own through ip saddr 10.0.8.0/24 drop'";

@@ -19,7 +19,7 @@ pub(super) struct Warnings {
 
 impl Warnings {
     /// Whether the result of the last evaluation has been logged.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_logged(&self) -> bool {
         self.last_messages == self.logged_messages
     }
 

@@ -200,7 +200,7 @@ impl Reconciler {
                 }
             }
         }
-        if attempts.is_some() || !self.warnings.is_settled() {
+        if attempts.is_some() || !self.warnings.is_logged() {
             self.warnings.update(&self.ruleset, &self.access, &self.networks);
         }
     }

@@ -118,7 +118,7 @@ impl Host {
     /// Moves networks from the shared TAP to their own devices, unless other programs' firewall rules match
     /// that TAP. Once that has been refused, only a call with `is_requested` moves them, since rules are
     /// missing briefly while a firewall reloads. Returns whether the networks moved.
-    pub fn review_shared(
+    pub fn migrate_shared_networks(
         &mut self,
         outside: &Outside,
         ports: &[MappedPort],
@@ -126,10 +126,10 @@ impl Host {
     ) -> bool {
         let networks = self.shared_networks().clone();
         let needs_reload = self.record.shared.is_some() || self.migration.needs_reload(outside);
-        let stays =
+        let must_stay =
             migration::keeps_shared_link(&networks, outside, ports, needs_reload && !is_requested);
-        let have_moved = !stays && !networks.is_empty();
-        self.set_shared(if stays { networks } else { BTreeSet::new() });
+        let have_moved = !must_stay && !networks.is_empty();
+        self.set_shared(if must_stay { networks } else { BTreeSet::new() });
         have_moved
     }
 
@@ -363,8 +363,8 @@ impl Host {
         // The kernel deletes IPv4 routes with their device's carrier or address, without an event of their own.
         let mut conflicts = self.choice.conflicts.values();
         let has_route_conflict = conflicts.any(|cause| matches!(cause, Conflict::Route(_)));
-        let may_be_free = !changes.links.is_empty() && has_route_conflict;
-        let routes = changes.any_route || may_be_free || routes.any(is_relevant);
+        let may_be_resolved = !changes.links.is_empty() && has_route_conflict;
+        let routes = changes.any_route || may_be_resolved || routes.any(is_relevant);
         let link_changed = self.index.is_some_and(|index| changes.links.contains(&index));
         (self.devices.handle_link_events(&changes.links) || link_changed, routes)
     }
@@ -379,7 +379,7 @@ impl Host {
             let mut netlink = Netlink::open()?;
             *index = link::restore(&mut netlink, setup)?;
             let Some(index) = *index else { return Ok(()) };
-            let loopback = forwarding::route_loopback(&setup.device);
+            let loopback = forwarding::enable_route_localnet(&setup.device);
             let [v4, v6] =
                 IP_VERSIONS.map(|is_v4| link::configure(&mut netlink, index, setup, is_v4));
             v4.and(v6)?;

@@ -12,7 +12,7 @@ impl Host {
     pub(super) fn is_intact(&mut self) -> bool {
         let mut is_intact = IP_VERSIONS
             .into_iter()
-            .all(|is_v4| !self.needs_forwarding(is_v4) || !forwarding::is_off(is_v4));
+            .all(|is_v4| !self.needs_forwarding(is_v4) || !forwarding::is_disabled(is_v4));
         let Some(nftables) = &mut self.nftables else { return is_intact };
         let generation = nftables.generation().ok();
         if std::mem::replace(&mut self.generation, generation) == generation {
@@ -46,17 +46,17 @@ impl Host {
             let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
             self.tables.extend(names.map(|name| (name, Rules::default())));
         }
-        let enables =
-            IP_VERSIONS.map(|is_v4| self.needs_forwarding(is_v4) && forwarding::is_off(is_v4));
-        for (is_v4, enables) in IP_VERSIONS.into_iter().zip(enables) {
-            if enables {
+        let must_enable =
+            IP_VERSIONS.map(|is_v4| self.needs_forwarding(is_v4) && forwarding::is_disabled(is_v4));
+        for (is_v4, must_enable) in IP_VERSIONS.into_iter().zip(must_enable) {
+            if must_enable {
                 self.record.previous.extend(forwarding::previous(is_v4)?);
-            } else if self.has_enabled(is_v4) && !self.needs_forwarding(is_v4) {
+            } else if self.has_enabled_forwarding(is_v4) && !self.needs_forwarding(is_v4) {
                 self.disable(is_v4)?;
             }
         }
         let versions: Vec<_> =
-            IP_VERSIONS.into_iter().filter(|is_v4| self.has_enabled(*is_v4)).collect();
+            IP_VERSIONS.into_iter().filter(|is_v4| self.has_enabled_forwarding(*is_v4)).collect();
         let device = match &self.setup {
             Some(setup) if setup.forward_other => None,
             Some(setup) => Some(setup.device.clone()),
@@ -73,7 +73,9 @@ impl Host {
         };
         let guard = self.record.guarded.as_ref().map(guard);
         self.install(guard.into_iter().chain(nat).collect())?;
-        for (is_v4, _) in IP_VERSIONS.into_iter().zip(enables).filter(|(_, enables)| *enables) {
+        for (is_v4, _) in
+            IP_VERSIONS.into_iter().zip(must_enable).filter(|(_, must_enable)| *must_enable)
+        {
             forwarding::enable(is_v4, &self.record.previous)?;
         }
         Ok(())
@@ -86,14 +88,14 @@ impl Host {
             .is_some_and(|setup| setup.firewall != Firewall::Off && setup.forwards(is_v4))
     }
 
-    fn has_enabled(&self, is_v4: bool) -> bool {
+    fn has_enabled_forwarding(&self, is_v4: bool) -> bool {
         self.record.previous.contains_key(forwarding::sysctl_path(is_v4))
     }
 
     fn disable(&mut self, is_v4: bool) -> Result<(), Error> {
         let own_names: Vec<_> = self.tables.keys().cloned().collect();
         match forwarding::foreign_nat_table(self.nftables()?, &own_names, is_v4) {
-            Some(table) if !forwarding::is_off(is_v4) => {
+            Some(table) if !forwarding::is_disabled(is_v4) => {
                 let sysctl = forwarding::sysctl_path(is_v4);
                 tracing::info!(
                     sysctl,
@@ -108,9 +110,9 @@ impl Host {
 
     /// Installs `tables`, and removes heddle's other tables.
     fn install(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
-        let is_wanted = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
+        let is_desired = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
         let obsolete_tables: Vec<_> =
-            self.tables.keys().filter(|name| !is_wanted(name)).cloned().collect();
+            self.tables.keys().filter(|name| !is_desired(name)).cloned().collect();
         for rules in tables {
             let (table, installed) = (&rules.table, self.tables.get(&rules.table.name));
             if installed != Some(&rules) {

@@ -44,14 +44,17 @@ pub(crate) fn guard(
     let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
     let drop =
         |is_v4, condition| Rule::new([version(is_v4), condition, Match::ToUnicast], Action::Drop);
-    let unchecked = versions.iter().flat_map(|is_v4| {
-        let repeated = drop(is_v4, Match::Status(status::CONFIRMED));
-        [drop(is_v4, Match::State(state::INVALID)), repeated.unless(Match::Status(status::SNAT))]
+    let drops_without_snat = versions.iter().flat_map(|is_v4| {
+        let retransmitted = drop(is_v4, Match::Status(status::CONFIRMED));
+        [
+            drop(is_v4, Match::State(state::INVALID)),
+            retransmitted.unless(Match::Status(status::SNAT)),
+        ]
     });
     let forward = accept_rules(vec![ESTABLISHED, Match::Status(status::DNAT)])
         // With `br_netfilter`, the frames of a Linux bridge pass this hook too.
         .chain([accept(Match::InputKind("bridge")).if_same_device("bridged")])
-        .chain(unchecked)
+        .chain(drops_without_snat)
         .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
         .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
     // Some of the host's own packets have an input device here, such as those of tunnels.

@@ -149,10 +149,10 @@ fn forward(
     // Drop invalid packets: NAT does not apply to them, so they would leave with a private source address.
     let invalid = || Match::State(state::INVALID);
     rules.push(Rule::new([input(), invalid()], Action::Drop));
-    let of_subnets = |(is_v4, set): &(bool, String)| {
+    let drop_invalid = |(is_v4, set): &(bool, String)| {
         Rule::new([invalid()], Action::Drop).if_in(Key::Source(*is_v4), set)
     };
-    rules.extend(snat_sets.iter().map(of_subnets));
+    rules.extend(snat_sets.iter().map(drop_invalid));
     for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
         let modes = [
             (GatewayMode::NatUnprotected, None),
@@ -185,7 +185,7 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
     let mut rules = Vec::new();
     for transit in &setup.transits {
         let (is_v4, host) = (transit.heddle.is_ipv4(), transit.host.addr());
-        let as_host = |client: Option<Match>| {
+        let snat_to_host = |client: Option<Match>| {
             let conditions = [output(), Match::IsIpv4(is_v4)].into_iter().chain(client);
             Rule::new(conditions, Action::Snat(transit.client))
         };
@@ -197,17 +197,20 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
         let clients =
             clients.chain(bridged_subnets.map(|subnet| Match::Input(subnet.bridge.clone())));
         rules.extend(
-            clients.chain(is_v4.then_some(Match::Source(LOOPBACK_V4))).map(Some).map(as_host),
+            clients.chain(is_v4.then_some(Match::Source(LOOPBACK_V4))).map(Some).map(snat_to_host),
         );
-        rules.push(as_host(None).if_in(Key::Input, DEVICE_SET));
+        rules.push(snat_to_host(None).if_in(Key::Input, DEVICE_SET));
     }
     for protocol in [TCP, UDP] {
-        let remap = |to: Option<Match>| {
+        let remap_source_port = |to: Option<Match>| {
             let conditions =
                 [Match::Protocol(protocol), Match::SourcePorts(PROBE_PORTS), Match::FromLocal];
             Rule::new(conditions.into_iter().chain(to), Action::SourcePorts(EPHEMERAL_PORTS))
         };
-        rules.extend([remap(Some(output())), remap(None).if_in(Key::Output, DEVICE_SET)]);
+        rules.extend([
+            remap_source_port(Some(output())),
+            remap_source_port(None).if_in(Key::Output, DEVICE_SET),
+        ]);
     }
     rules
 }
@@ -231,10 +234,10 @@ fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> V
         let rule = |extra: Option<Match>| {
             Rule::new(conditions.iter().cloned().chain(extra), Action::Masquerade(ports.clone()))
         };
-        let of_subnets = |(is_v4, set): &(bool, String)| {
+        let for_subnets = |(is_v4, set): &(bool, String)| {
             rule(None).if_in(Key::Input, DEVICE_SET).if_in(Key::Source(*is_v4), set)
         };
-        rules.extend(snat_sets.iter().map(of_subnets).chain([rule(Some(input()))]));
+        rules.extend(snat_sets.iter().map(for_subnets).chain([rule(Some(input()))]));
     };
     for protocol in [TCP, UDP] {
         let bypassed = setup.bypassed.iter().filter(|(number, _)| *number == protocol);
@@ -301,12 +304,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_free_range_has_a_bypassed_port(ports in prop::collection::vec((1_u16.., 0..3000_u16), 1..9)) {
+        fn no_masquerade_range_contains_a_port_redirected_by_xdp(ports in prop::collection::vec((1_u16.., 0..3000_u16), 1..9)) {
             let bypassed: Vec<_> = ports.iter().map(|&(first, extra)| first..=first.saturating_add(extra)).collect();
             for range in free_ranges(bypassed.clone()) {
                 prop_assert_eq!(*range.start() < FIRST_UNPRIVILEGED, *range.end() < FIRST_UNPRIVILEGED);
-                let is_apart = |ports: &RangeInclusive<u16>| ports.end() < range.start() || range.end() < ports.start();
-                prop_assert!(bypassed.iter().all(is_apart), "{range:?}");
+                let is_disjoint = |ports: &RangeInclusive<u16>| ports.end() < range.start() || range.end() < ports.start();
+                prop_assert!(bypassed.iter().all(is_disjoint), "{range:?}");
             }
         }
     }

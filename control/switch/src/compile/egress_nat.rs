@@ -65,7 +65,7 @@ mod tests {
     use crate::compile::tests::{Incremental, WEB, tables_of};
 
     #[test]
-    fn kernel_egress_exists_only_while_a_network_uses_the_host() {
+    fn kernel_egress_entry_exists_only_while_a_network_needs_the_host_stack() {
         let mut switch = Incremental::new(0);
         let internal = format!("{WEB}internal = true\n");
         let no_nat = format!("{WEB}[outside]\nmasquerade = false\n");

@@ -156,11 +156,11 @@ pub(super) fn add_remote(tables: &mut Tables, remote: &Remote) {
 }
 
 pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote) {
-    remove_station(tables, model, (remote.segment, remote.mac), &remote.addresses, remote.peer);
+    remove_mac_entries(tables, model, (remote.segment, remote.mac), &remote.addresses, remote.peer);
 }
 
 /// Removes the MAC and neighbour entries of an endpoint behind `port`, except those that now belong to another endpoint.
-pub(super) fn remove_station(
+pub(super) fn remove_mac_entries(
     tables: &mut Tables,
     model: &Model,
     station: MacKey,

@@ -29,7 +29,7 @@ pub type NextServices = BTreeMap<String, Option<config::Service>>;
 
 /// Recompiles the services that have changed, or whose backends or networks have.
 pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, paths: &PeerPaths) {
-    let is_of_underlay = |change: &Change| {
+    let is_underlay_change = |change: &Change| {
         matches!(
             change,
             Change::UnderlayAdded(_) | Change::UnderlayRemoved(_) | Change::UnderlayChanged { .. }
@@ -52,7 +52,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     }
     let may_change_ports = !rebuilt_networks.is_empty()
         || changed_services().next().is_some()
-        || changes.iter().any(is_of_underlay);
+        || changes.iter().any(is_underlay_change);
     if may_change_ports && publish(tables, model) {
         // Every peer shares the networks with published ports.
         overlay::put_underlay(tables, model, paths);
@@ -176,7 +176,7 @@ pub(super) fn put<'m>(
     add_vips_to_gateway(tables, network, vips);
     let (had_services, old_table) = (old_table.is_some(), old_table.unwrap_or_default());
     // The ports of a service share their Maglev lookup tables.
-    let rings = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
+    let compiled_ports = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
     let next = |service: &model::Service| next_services.get(&service.spec.name)?.as_ref();
     let compile = |service: &'m model::Service,
                    port: &ListenerConfig,
@@ -190,8 +190,8 @@ pub(super) fn put<'m>(
             if is_open { backends(model, service, is_v4, port.port, is_local) } else { Vec::new() };
         let settings = settings(&service.spec.sharing, port.protocol);
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
-        let mut rings = rings.borrow_mut();
-        let siblings = rings.entry(&service.spec.name).or_default();
+        let mut compiled_ports = compiled_ports.borrow_mut();
+        let siblings = compiled_ports.entry(&service.spec.name).or_default();
         let others = || siblings.iter().map(|other| &**other);
         let previous = previous.filter(|previous| previous.is_made_of(&backends, settings, &ports));
         let compiled = match previous.filter(|previous| previous.has_ring_beside(others())) {
@@ -266,10 +266,10 @@ fn settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
 /// Adds the VIPs to the gateway's addresses, so that it answers ARP and ND for them and rejects
 /// closed ports.
 fn add_vips_to_gateway(tables: &mut Tables, network: &Network, vips: impl Iterator<Item = IpAddr>) {
-    let old_identity = tables.segment(network.id).and_then(|row| row.gateway.clone());
+    let old_gateway = tables.segment(network.id).and_then(|row| row.gateway.clone());
     let gateways = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
     let identity = Identity::new(network.gateway_mac, gateways.chain(vips));
-    if old_identity.is_some_and(|old_identity| *old_identity != identity) {
+    if old_gateway.is_some_and(|old_gateway| *old_gateway != identity) {
         tables.segments.row_mut(network.id.index()).gateway = Some(Arc::new(identity));
     }
 }

@@ -34,9 +34,9 @@ pub(super) fn put(row: &mut Segment, network: &Network) {
     });
 }
 
-pub(super) fn open(row: &mut Segment, port: PortId, open: bool) {
+pub(super) fn set_receives_all_groups(row: &mut Segment, port: PortId, is_on: bool) {
     let Some(snooping) = &mut row.snooping else { return };
-    match (snooping.open.binary_search(&port), open) {
+    match (snooping.open.binary_search(&port), is_on) {
         (Err(index), true) => Arc::make_mut(snooping).open.insert(index, port),
         (Ok(index), false) => _ = Arc::make_mut(snooping).open.remove(index),
         _ => {}
@@ -84,7 +84,7 @@ mod tests {
 
     /// A peer sends two queries and its reports in every network at the same moment.
     #[test]
-    fn peer_report_limit_scales_with_shared_networks() {
+    fn igmp_rate_limit_of_a_peer_scales_with_its_number_of_networks() {
         const NETWORKS: usize = 67;
         let mut text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                         [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n"

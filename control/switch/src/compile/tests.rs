@@ -127,7 +127,7 @@ fn desired((networks, endpoints, shift): &Scenario) -> Desired {
 proptest! {
     /// Incremental compilation, with removals before additions as in the switch, gives the same rows as a full compilation.
     #[test]
-    fn apply_agrees_with_compile_all(scenarios in prop::collection::vec(scenario(), 1..7)) {
+    fn incremental_compilation_agrees_with_full_compilation(scenarios in prop::collection::vec(scenario(), 1..7)) {
         let mut switch = Incremental::new(60);
         for (step, scenario) in (0..).zip(&scenarios) {
             switch.set(&desired(scenario), step * 100);
@@ -211,7 +211,7 @@ fn bridge_with_two_endpoints_compiles_to_expected_rows() {
 }
 
 #[test]
-fn parent_with_three_networks_compiles_to_expected_rows() {
+fn parent_device_with_three_networks_compiles_to_expected_rows() {
     let text = "[[network]]\nname = \"lan\"\ndriver = \"bridge\"\nparent = \"eth1\"\n\
                 [[network]]\nname = \"lan10\"\ndriver = \"vlan\"\nparent = \"eth1\"\nvlan = 10\n\
                 subnets = [\"10.0.9.0/24\"]\nmtu = 9000\nageing = \"60s\"\n\

@@ -63,7 +63,7 @@ fn events_are_counted_once_across_workers_and_polls() {
 }
 
 #[test]
-fn mac_flood_is_bounded_in_rows_and_warnings() {
+fn flood_of_duplicate_macs_yields_a_bounded_number_of_entries_and_warnings() {
     let model = &web_model();
     let (log, mut duplicates) = (DuplicateLog::default(), Duplicates::default());
     let mut warning_count = 0;

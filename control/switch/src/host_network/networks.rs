@@ -104,11 +104,11 @@ fn target(
         return Some(SocketAddr::new(*vip, listener.port));
     }
     // In an internal network, DNAT cannot target the container directly: the gateway passes only replies that heddle's own conntrack knows.
-    let is_plain =
+    let allows_direct_dnat =
         service.spec.is_container_port() && service.removed.is_empty() && !network.spec.internal;
     let (backend, _) = service
         .backends()
-        .find(|(_, eligibility)| is_plain && *eligibility == BackendEligibility::All)?;
+        .find(|(_, eligibility)| allows_direct_dnat && *eligibility == BackendEligibility::All)?;
     let (socket, resident) =
         model.backend(service.segment, &backend.place, (is_v4, listener.port))?;
     resident.endpoint.and(Some(socket)).filter(|_| backend.weight > 0)

@@ -12,7 +12,7 @@ use netdev::netlink::{self, Link, Netlink};
 #[derive(Debug)]
 pub(super) struct Bridges {
     alias: String,
-    /// By name; `None` until a previous process's bridges have been listed.
+    /// The configured bridges, by name; `None` until a previous process's bridges have been listed.
     applied: Option<BTreeMap<String, Bridge>>,
 }
 
@@ -93,7 +93,11 @@ impl Bridge {
 }
 
 /// An error for each new bridge whose name another device has.
-pub(crate) fn taken_bridges(instance: &str, desired: &Desired, model: &Model) -> Vec<PlanError> {
+pub(crate) fn bridge_name_conflicts(
+    instance: &str,
+    desired: &Desired,
+    model: &Model,
+) -> Vec<PlanError> {
     let conflict = |network: &config::Network| {
         let old_bridge = model.networks.get(&network.name).and_then(|old| old.spec.bridge());
         let device = network.bridge().filter(|name| old_bridge != Some(name))?;

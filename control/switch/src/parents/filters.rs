@@ -15,7 +15,7 @@ pub(super) struct Filters<T> {
     pub(super) handle: u32,
     /// The directory that records which parent devices have the filters, as one empty file named after each device.
     pub(super) records: PathBuf,
-    /// By parent; `None` until a previous process's filters have been removed or replaced.
+    /// The installed settings, by parent device; `None` until a previous process's filters have been removed or replaced.
     pub(super) applied: Option<BTreeMap<String, T>>,
 }
 

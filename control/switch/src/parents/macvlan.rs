@@ -13,14 +13,14 @@ use crate::plane::{Port, Ports};
 
 #[derive(Debug)]
 pub(super) struct Macvlans {
-    pub(super) filters: Filters<Members>,
+    pub(super) filters: Filters<MacvlanParent>,
     /// The parents that use AF_XDP and have been warned about.
-    pub(super) bypassed: BTreeSet<String>,
+    pub(super) warned_parents: BTreeSet<String>,
 }
 
 /// The endpoints and macvlan devices that share one parent.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Members {
+pub(super) struct MacvlanParent {
     /// The parent's index.
     parent: u32,
     /// Whether the parent uses AF_XDP, whose transmitted frames bypass tc.
@@ -38,8 +38,8 @@ impl Macvlans {
         };
         let xdp_parents =
             desired.extract_if(.., |_, members| members.uses_xdp).map(|(parent, _)| parent);
-        let old_bypassed = std::mem::replace(&mut self.bypassed, xdp_parents.collect());
-        for parent in self.bypassed.difference(&old_bypassed) {
+        let already_warned = std::mem::replace(&mut self.warned_parents, xdp_parents.collect());
+        for parent in self.warned_parents.difference(&already_warned) {
             tracing::warn!(
                 parent,
                 "the host's macvlan devices do not reach endpoints while the parent uses AF_XDP; \
@@ -54,7 +54,10 @@ impl Macvlans {
 }
 
 /// The parents that have both endpoints and macvlan devices.
-fn desired(model: &Model, ports: &Ports) -> Result<BTreeMap<String, Members>, netlink::Error> {
+fn desired(
+    model: &Model,
+    ports: &Ports,
+) -> Result<BTreeMap<String, MacvlanParent>, netlink::Error> {
     let mut desired = BTreeMap::new();
     if model.uplinks.is_empty() {
         return Ok(desired);
@@ -68,7 +71,8 @@ fn desired(model: &Model, ports: &Ports) -> Result<BTreeMap<String, Members>, ne
         let macs = macs(model, &uplink.device);
         if !devices.is_empty() && !macs.is_empty() {
             let uses_xdp = ports.port(uplink.id).is_some_and(Port::is_raw);
-            desired.insert(uplink.device.clone(), Members { parent, uses_xdp, macs, devices });
+            desired
+                .insert(uplink.device.clone(), MacvlanParent { parent, uses_xdp, macs, devices });
         }
     }
     Ok(desired)

@@ -27,7 +27,7 @@ use super::handoff::NOT_RECEIVED;
 /// Bytes of `host.memory` for each entry of a table. The tables' own memory comes on top of that budget.
 const BYTES_PER_ENTRY: usize = 1024;
 /// The index of the word in a table's header metadata that holds its time origin, in nanoseconds of `CLOCK_MONOTONIC`.
-const ORIGIN_NOTE: usize = 4;
+const TIME_ORIGIN_WORD: usize = 4;
 
 /// The NAT and ACL conntrack tables.
 pub(crate) struct ConntrackTables {
@@ -124,7 +124,8 @@ impl ConntrackTables {
             }
             match SharedLines::open_file(&path, LAYOUT) {
                 Ok(lines) => {
-                    self.origin = Duration::from_nanos(lines.notes().0[ORIGIN_NOTE].load(Relaxed));
+                    self.origin =
+                        Duration::from_nanos(lines.notes().0[TIME_ORIGIN_WORD].load(Relaxed));
                     table.source = Some(Source::Pinned(conntrack::Table::taken_over(lines)));
                 }
                 Err(error) => {
@@ -323,7 +324,7 @@ impl Table {
             _ => SharedLines::create_file,
         };
         let lines = create(&path, LAYOUT, self.current.lines() + OWNER_LINES)?;
-        lines.notes().0[ORIGIN_NOTE].store(Nanos::from(origin).0, Relaxed);
+        lines.notes().0[TIME_ORIGIN_WORD].store(Nanos::from(origin).0, Relaxed);
         let table = conntrack::Table::with_owners(lines, RandomState::new().hash_one(0));
         self.owners.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
         (self.current, self.temp_path) = (Arc::new(table), Some(path));

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_macs_are_listed_only_without_mac_learning() {
+    fn xdp_filters_a_parent_by_mac_only_without_mac_learning() {
         let macs = macs_of(&format!("{LAN}{PORT}")).expect("anti-spoofing fixes the MAC addresses");
         assert!(macs.contains(&"02:00:00:00:00:67".parse().unwrap()));
         assert_eq!(macs.len(), 2, "gateway and endpoint MAC addresses");

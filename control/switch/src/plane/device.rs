@@ -62,33 +62,23 @@ impl DeviceConfig {
 
 /// An error in creating or configuring an endpoint's device.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum DeviceError {
-    /// The network namespace does not exist or cannot be entered.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// The kernel refused a change to the device.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// A TAP queue cannot be opened.
     #[error(transparent)]
     Tap(#[from] TapError),
-    /// The kernel refused to change the device's offload features.
     #[error(transparent)]
     Ethtool(#[from] ethtool::Error),
     /// The device's sockets cannot be opened.
     #[error(transparent)]
     Drive(#[from] IoBackendError),
-    /// A device that heddle did not create has the name.
     #[error(
         "the namespace `{netns}` has a device `{name}` that is not heddle's: rename one of them"
     )]
-    NameTaken {
-        /// The namespace's path.
-        netns: String,
-        /// The device's name.
-        name: String,
-    },
-    /// The device vanished while it was set up.
+    NameTaken { netns: String, name: String },
     #[error("the device `{0}` disappeared during setup")]
     Vanished(String),
 }

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nic_with_many_queues_leaves_frames_for_another() {
+    fn nic_with_many_queues_leaves_fill_ring_frames_for_a_second_nic() {
         let budget = Budget::new(28_000, 8);
         let nic = grant(&budget, 64).unwrap();
         assert!(nic.depth() >= 256, "{}", nic.depth());
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_grant_returns_its_frames() {
+    fn dropping_a_fill_ring_reservation_returns_its_frames_to_the_budget() {
         let budget = Budget::new(4 * 67, 1);
         let grants: Vec<_> = std::iter::from_fn(|| grant(&budget, 1)).collect();
         assert!(grant(&budget, 1).is_none());

@@ -21,7 +21,7 @@ const MAX_PORTS: usize = 1 << 16;
 pub(crate) struct MacTable {
     pub(super) table: Arc<fdb::Table>,
     sweeper: Sweeper,
-    lost_ports: RefCell<BTreeSet<PortId>>,
+    ports_to_flush: RefCell<BTreeSet<PortId>>,
     /// Whether the last ageing pass found the table empty. If so, any entry was learned on a port that still exists.
     is_empty: bool,
 }
@@ -29,16 +29,16 @@ pub(crate) struct MacTable {
 impl MacTable {
     pub(super) fn new(table: Arc<fdb::Table>) -> Self {
         let sweeper = Sweeper::new(Arc::clone(&table));
-        Self { table, sweeper, lost_ports: RefCell::default(), is_empty: false }
+        Self { table, sweeper, ports_to_flush: RefCell::default(), is_empty: false }
     }
 
     /// Makes the next sweep remove the addresses learned on a port.
-    pub(super) fn mark_lost(&self, port: PortId) {
-        self.lost_ports.borrow_mut().insert(port);
+    pub(super) fn schedule_flush(&self, port: PortId) {
+        self.ports_to_flush.borrow_mut().insert(port);
     }
 
-    pub(crate) fn has_lost_ports(&self) -> bool {
-        !self.lost_ports.borrow().is_empty()
+    pub(crate) fn has_pending_flush(&self) -> bool {
+        !self.ports_to_flush.borrow().is_empty()
     }
 
     pub(super) fn sweep(
@@ -47,9 +47,9 @@ impl MacTable {
         now: Tick,
         is_taking_over: bool,
     ) -> Result<(), PlaneError> {
-        let lost_ports = self.lost_ports.take();
+        let ports_to_flush = self.ports_to_flush.take();
         if self.is_empty
-            && lost_ports.is_empty()
+            && ports_to_flush.is_empty()
             && self.table.len_below(tables.current().ports.iter().count()) == 0
         {
             return Ok(());
@@ -65,8 +65,9 @@ impl MacTable {
             return Ok(());
         }
         let snapshot = tables.current();
-        let should_keep =
-            |row: &fdb::Row| snapshot.remembers(row, now) && !lost_ports.contains(&row.entry.port);
+        let should_keep = |row: &fdb::Row| {
+            snapshot.remembers(row, now) && !ports_to_flush.contains(&row.entry.port)
+        };
         let retired_slots = self.sweeper.sweep(self.sweeper.buckets(), should_keep);
         if !retired_slots.is_empty() {
             let generation = tables.advance();

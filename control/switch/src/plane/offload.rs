@@ -30,9 +30,9 @@ pub(super) use port::PortOffload;
 pub(super) struct FlowOffload {
     pub sweeper: RefCell<Sweeper>,
     /// Present while the underlay has a VXLAN device.
-    lost_misses: RefCell<Option<vxlan::LostMisses>>,
+    slow_path_drops: RefCell<Option<vxlan::SlowPathDrops>>,
     /// Whether the veth that carries offloaded packets into the host's namespace is ready; `None` if that must be checked.
-    has_transit: Option<bool>,
+    has_transit_veth: Option<bool>,
     is_first_update: bool,
 }
 
@@ -67,14 +67,14 @@ impl FlowOffload {
         }
         Ok(Self {
             sweeper: RefCell::new(sweeper),
-            lost_misses: RefCell::default(),
-            has_transit: None,
+            slow_path_drops: RefCell::default(),
+            has_transit_veth: None,
             is_first_update: true,
         })
     }
 
     pub(super) fn sweep(&self, tables: &Tables, now: Nanos) {
-        self.lost_misses.borrow_mut().iter_mut().for_each(vxlan::LostMisses::count);
+        self.slow_path_drops.borrow_mut().iter_mut().for_each(vxlan::SlowPathDrops::count);
         self.sweeper.borrow_mut().sweep(tables, now, monotonic().into());
     }
 
@@ -93,7 +93,7 @@ impl FlowOffload {
     ) -> Result<(), WorkerError> {
         let OffloadContext { resources, programs, workers, tables } = *context;
         let is_first = std::mem::take(&mut self.is_first_update);
-        self.has_transit.take_if(|is_ready| *is_ready && has_link_events);
+        self.has_transit_veth.take_if(|is_ready| *is_ready && has_link_events);
         let devices = self.attach_programs(context, ports);
         let sweeper = self.sweeper.get_mut();
         let is_unchanged = sweeper.devices().rows() == devices;
@@ -101,9 +101,9 @@ impl FlowOffload {
         let tunnel = devices.iter().find(|device| hook(device) == Some(Hook::Tunnel));
         if !is_unchanged {
             let open_counter = |device: &offload::Device| {
-                vxlan::LostMisses::open(resources, Arc::clone(&device.counters)).ok()
+                vxlan::SlowPathDrops::open(resources, Arc::clone(&device.counters)).ok()
             };
-            *self.lost_misses.get_mut() = tunnel.and_then(open_counter);
+            *self.slow_path_drops.get_mut() = tunnel.and_then(open_counter);
         }
         if tunnel.is_some() {
             share_counters(tunnels, sweeper.peer_counters());
@@ -144,7 +144,7 @@ impl FlowOffload {
         let attach_port = |port: &mut Port| {
             let hook = port::hook(port)?;
             let needs_transit = matches!(hook, Hook::HostLink | Hook::Parent);
-            if needs_transit && !*self.has_transit.get_or_insert_with(prepare_transit) {
+            if needs_transit && !*self.has_transit_veth.get_or_insert_with(prepare_transit) {
                 return None;
             }
             port::attach(context, port, hook)

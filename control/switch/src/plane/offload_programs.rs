@@ -105,7 +105,7 @@ impl OffloadPrograms {
         {
             tracing::warn!(%error, "cannot remove the offloaded flows");
         }
-        // This fails if the directory has other pins.
+        // Removing the directory fails if it has other pins.
         let _ = std::fs::remove_dir(pin_directory(&self.owner));
     }
 }

@@ -57,8 +57,9 @@ impl PacketMemory {
         let pools = Arena::take_over(take(arena)?, geometry)?;
         let arena = Arc::clone(pools.first().ok_or("the arena has no pools")?.arena());
         let ledger = Arc::new(Ledger::take_over(arena, take(ledger)?)?);
-        let umem = umem.map(|(anchor, layout)| {
-            take(anchor).map(|anchor| Umem::take_over(anchor, Arc::clone(&ledger), layout.into()))
+        let umem = umem.map(|(umem_socket, layout)| {
+            take(umem_socket)
+                .map(|umem_socket| Umem::take_over(umem_socket, Arc::clone(&ledger), layout.into()))
         });
         Ok(Self { pools, umem: umem.transpose()?, ledger })
     }
@@ -68,12 +69,12 @@ impl PortResources {
     /// Duplicates the descriptors that another process needs to take over packet memory.
     pub(super) fn memory_handoff(&self, files: &mut FdList) -> io::Result<MemoryHandoff> {
         let (ledger, umem) = (&self.ledger, self.umem.get());
-        let anchor = umem.map(|umem| add_copy(files, Some(umem.anchor()))).transpose()?;
+        let umem_socket = umem.map(|umem| add_copy(files, Some(umem.anchor()))).transpose()?;
         Ok(MemoryHandoff {
             geometry: ledger.arena().geometry(),
             arena: add_copy(files, Some(ledger.arena().memfd()))?,
             ledger: add_copy(files, ledger.file())?,
-            umem: anchor.zip(umem.map(|umem| umem.layout().into())),
+            umem: umem_socket.zip(umem.map(|umem| umem.layout().into())),
         })
     }
 }

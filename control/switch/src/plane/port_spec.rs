@@ -169,7 +169,7 @@ mod tests {
     use crate::plane::device::DeviceConfig;
 
     #[test]
-    fn container_devices_keep_their_hot_restart_format() {
+    fn device_spec_debug_output_stays_compatible_for_hot_restart() {
         let (mac, mtu) = (MacAddr::from_u64(0x0200_0000_0067), Mtu::ETHERNET);
         let [name, alias, instance] = ["eth0", "h:a", "h:"].map(str::to_owned);
         let (addresses, gateways, source_routes) = Default::default();

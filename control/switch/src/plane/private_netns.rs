@@ -49,23 +49,19 @@ pub(super) struct PortLinkEvents {
 
 /// Why a shared resource cannot be created.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum PortResourcesError {
-    /// The private namespace cannot be created or entered.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// IPv6 cannot be disabled in the private namespace.
     #[error("cannot disable IPv6 in heddle's private namespace: {0}")]
     Sysctl(io::Error),
-    /// Packet memory cannot be registered as a UMEM.
     #[error(transparent)]
     Umem(#[from] af_xdp::Error),
     /// The fill ring budget is exhausted.
     #[error("AF_XDP queues hold three quarters of the packet memory already: raise `host.memory`")]
     Spent,
-    /// The directory for BPF pins is unavailable.
     #[error(transparent)]
     Pins(#[from] xdp::Error),
-    /// A netlink request in the private namespace failed.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
 }

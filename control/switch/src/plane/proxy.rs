@@ -96,7 +96,7 @@ impl Proxy {
             Backends { protocol, targets, range: redirected.zip(self.original_ports.clone()) };
         let (open_guard, closed_receiver) = blocking::channel();
         let client_permits = Arc::clone(&self.client_permits);
-        // This must be enabled before the first datagram is queued.
+        // `IP_PKTINFO` must be enabled before the first datagram is queued.
         let setup_result =
             if protocol == protocol::TCP { Ok(()) } else { datagram::enable_packet_info(&socket) };
         let task = self.runtime.spawn(async move {

@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_listener_is_exempt_without_owning_the_port() {
+    fn loopback_listener_is_exempt_from_dnat_without_blocking_the_published_port() {
         let program = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = program.local_addr().unwrap();
         let mut reserved = reserve(socket.port()..=socket.port(), None);
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn long_range_uses_one_socket_per_protocol_and_exempts_local_programs() {
+    fn long_port_range_uses_one_socket_per_protocol_and_exempts_local_listeners_from_dnat() {
         let program = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = program.local_addr().unwrap();
         let reserved = reserve(1024..=u16::MAX, Some(PUBLISHED_ADDRESS));

@@ -43,7 +43,7 @@ pub(super) struct InheritedState {
 #[derive(Debug)]
 pub(super) struct InheritedPort {
     pub(super) handoff: PortHandoff,
-    /// By worker.
+    /// The port's inherited queue for each worker.
     pub(super) queues: Vec<Queue<OwnedFd>>,
 }
 

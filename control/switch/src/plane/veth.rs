@@ -241,7 +241,7 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
     Ok(netns.run(restrict)??)
 }
 
-/// This is not the default, because the limit belongs to the device: Linux has none per route or socket, and a tc
+/// BIG TCP is off by default, because its size limit belongs to the device: Linux has none per route or socket, and a tc
 /// program cannot split a packet. One stream, relative to 64 KiB packets, over a veth as the card:
 ///
 /// | who splits a large packet | egress | parent | peer |

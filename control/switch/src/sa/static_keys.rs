@@ -28,56 +28,26 @@ pub struct StaticSa {
 
 /// An error in loading static keys.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The key file cannot be read.
     #[error("cannot read the key file {}: {source}", path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The I/O error.
-        source: io::Error,
-    },
-    /// Users other than the owner have access to the key file.
+    Unreadable { path: PathBuf, source: io::Error },
     #[error("the key file {} is accessible to other users (mode {mode:03o}): `chmod 600` it, \
              and use another key if this one may have been read", path.display())]
-    Exposed {
-        /// The file.
-        path: PathBuf,
-        /// The file's permission bits.
-        mode: u32,
-    },
-    /// The file does not contain a valid key.
+    Exposed { path: PathBuf, mode: u32 },
     #[error("the key file {} has no valid {cipher} key: expected {digits} hex digits \
              (key, then salt)",
             path.display())]
-    Malformed {
-        /// The file.
-        path: PathBuf,
-        /// The configured cipher.
-        cipher: Cipher,
-        /// The expected number of hex digits.
-        digits: usize,
-    },
+    Malformed { path: PathBuf, cipher: Cipher, digits: usize },
     /// Two SAs have the same key, which would let nonces repeat.
     #[error("the key files {} and {} have the same key: each association needs its own",
             paths[0].display(), paths[1].display())]
-    Shared {
-        /// The files.
-        paths: [PathBuf; 2],
-    },
-    /// There are fewer outbound SAs than workers, each of which needs its own.
+    Shared { paths: [PathBuf; 2] },
     #[error(
         "peer `{peer}` has {found} outgoing `[[sa]]`, and {workers} workers need one each: \
              add more, or set host.workers"
     )]
-    TooFew {
-        /// The peer's name.
-        peer: String,
-        /// The number of outbound SAs.
-        found: usize,
-        /// The number of workers.
-        workers: usize,
-    },
+    TooFew { peer: String, found: usize, workers: usize },
 }
 
 impl StaticSa {

@@ -10,7 +10,7 @@ use serde_json::{from_value, json};
 
 use super::*;
 use crate::cluster::hosts::GRACE_PERIOD;
-use crate::cluster::testing::{FAR, endpoint, network};
+use crate::cluster::testing::{OVERLAY, endpoint, network};
 use crate::reconcile::records::TASK_TABLE;
 use crate::testing::TestDaemon;
 
@@ -60,8 +60,8 @@ fn backends(node: &TestDaemon) -> Vec<String> {
 }
 
 #[test]
-fn backends_combine_announced_readiness_with_draining_from_managers() {
-    let mut node = TestDaemon::new(FAR);
+fn swarm_backends_combine_task_readiness_with_the_managers_drain_state() {
+    let mut node = TestDaemon::new(OVERLAY);
     let listed_backends = [(20, "draining"), (21, "active"), (22, "active"), (23, "active")];
     apply_view(&mut node, &[swarm_service(1, &listed_backends)]);
     let tasks = [
@@ -79,8 +79,8 @@ fn backends_combine_announced_readiness_with_draining_from_managers() {
 }
 
 #[test]
-fn outdated_definition_does_not_activate_exited_task() {
-    let mut node = TestDaemon::new(FAR);
+fn outdated_service_definition_does_not_make_an_exited_task_a_backend() {
+    let mut node = TestDaemon::new(OVERLAY);
     apply_view(&mut node, &[swarm_service(1, &[(20, "active")])]);
     announce(&mut node, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
     assert_eq!(backends(&node), ["10.9.0.20 draining", "10.9.0.21 active"]);
@@ -91,7 +91,7 @@ fn outdated_definition_does_not_activate_exited_task() {
 
 #[test]
 fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
-    let mut node = TestDaemon::new(FAR);
+    let mut node = TestDaemon::new(OVERLAY);
     apply_view(&mut node, &[swarm_service(1, &[])]);
     announce(&mut node, &[(20, "s1", "ready"), (21, "other", "ready")]);
     let remotes = |node: &TestDaemon| node.applied().remotes.len();
@@ -114,7 +114,7 @@ fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
 
 #[test]
 fn new_task_does_not_inherit_draining_from_reused_address() {
-    let mut node = TestDaemon::new(FAR);
+    let mut node = TestDaemon::new(OVERLAY);
     for (revision, state, expected) in
         [(7, "starting", None), (7, "ready", Some("active")), (8, "ready", Some("draining"))]
     {
@@ -127,8 +127,8 @@ fn new_task_does_not_inherit_draining_from_reused_address() {
 }
 
 #[test]
-fn handover_to_cluster_keeps_service_and_its_record() {
-    let mut node = TestDaemon::new(FAR);
+fn service_stays_applied_and_advertised_when_the_cluster_takes_ownership() {
+    let mut node = TestDaemon::new(OVERLAY);
     apply_view(&mut node, &[]);
     node.add(Kind::Service, body(&[(9, "active")]));
     let Some(CatalogChange::PutService { service, .. }) = node.daemon.service_handover("web")
@@ -144,13 +144,13 @@ fn handover_to_cluster_keeps_service_and_its_record() {
     assert!(is_advertised(&node), "others may lack the definition");
     apply_view(&mut node, &[]);
     assert!(!is_advertised(&node));
-    let restarted = node.after_crash(FAR).unwrap();
+    let restarted = node.after_crash(OVERLAY).unwrap();
     assert!(restarted.daemon.inspect(Kind::Service, "web").is_err(), "this host has no copy");
 }
 
 #[test]
-fn swarm_submission_never_undoes_later_one_or_touches_another_swarm() {
-    let mut node = TestDaemon::new(FAR);
+fn swarm_service_sync_never_overwrites_newer_revisions_or_another_swarms_services() {
+    let mut node = TestDaemon::new(OVERLAY);
     apply_view(&mut node, &[swarm_service(7, &[])]);
     let submit = |swarm: &str, revision: u64, services: &Value| {
         let submission = json!({ "swarm": swarm, "revision": revision, "services": services });

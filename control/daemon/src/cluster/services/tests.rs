@@ -17,7 +17,7 @@ use switch::compile::testing::{SEED, print_tables};
 use super::*;
 use crate::cluster::hosts::{GRACE_PERIOD, SUSPICION_DELAY};
 use crate::cluster::local_records::PublishedRecords;
-use crate::cluster::testing::{FAR, endpoint};
+use crate::cluster::testing::{OVERLAY, endpoint};
 use crate::testing::TestDaemon;
 use crate::tests::{assert_refused, endpoint_at, memory_endpoint};
 
@@ -25,7 +25,7 @@ use crate::tests::{assert_refused, endpoint_at, memory_endpoint};
 fn file(number: u8) -> String {
     let port =
         format!("name = \"web-{number}\"\nkind = \"memory\"\naddress = \"10.9.0.{number}0/24\"");
-    FAR.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &port)
+    OVERLAY.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &port)
 }
 
 fn host(number: u8) -> TestDaemon {
@@ -142,7 +142,7 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
 }
 
 #[test]
-fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
+fn hot_restart_keeps_remote_services_unless_the_config_file_conflicts() {
     let [mut first, mut second] = [1, 2].map(host);
     let ports = json!([{ "target": 80, "published": 8080 }]);
     first.add(Kind::Service, json!({ "name": "frontend", "network": "far", "ports": ports }));
@@ -224,7 +224,7 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
 }
 
 /// The first two hosts. The first one's file has a service with a backend on each.
-fn with_service_in_file() -> [TestDaemon; 2] {
+fn hosts_with_configured_service() -> [TestDaemon; 2] {
     let service = "[[service]]\nname = \"web\"\nnetwork = \"far\"\nvip = \"10.9.0.200\"\nports = [80]\n\
                    backends = [{ endpoint = \"web-1\" }, { endpoint = \"web-2\" }]";
     let [mut first, mut second] = [member(1, &format!("{}\n{service}", file(1))), host(2)];
@@ -234,8 +234,8 @@ fn with_service_in_file() -> [TestDaemon; 2] {
 }
 
 #[test]
-fn file_service_keeps_dead_host_backends_for_the_grace_period() {
-    let [mut first, mut second] = with_service_in_file();
+fn configured_service_keeps_backends_of_a_dead_host_for_the_grace_period() {
+    let [mut first, mut second] = hosts_with_configured_service();
     let advertised = published_records(&first).clone();
     first.set_liveness(2, Liveness::Dead);
     first.daemon.local.replan(&mut first.daemon.cluster.state).unwrap();
@@ -252,17 +252,21 @@ fn file_service_keeps_dead_host_backends_for_the_grace_period() {
 }
 
 #[test]
-fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
-    let [mut first, _] = with_service_in_file();
-    let settle = |node: &mut TestDaemon| {
+fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
+    let [mut first, _] = hosts_with_configured_service();
+    let backends_after_delay = |node: &mut TestDaemon| {
         node.avoid_unreachable(SUSPICION_DELAY);
         backends(node)
     };
     first.set_liveness(2, Liveness::Suspect);
-    assert_eq!(settle(&mut first), ["1 10.9.0.10", "1 10.9.0.20"], "the host was never alive");
+    assert_eq!(
+        backends_after_delay(&mut first),
+        ["1 10.9.0.10", "1 10.9.0.20"],
+        "the host was never alive"
+    );
     first.set_liveness(2, Liveness::Alive);
     first.set_liveness(2, Liveness::Suspect);
-    assert_eq!(settle(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
+    assert_eq!(backends_after_delay(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
 
     let mut third = host(3);
     replicate(&mut third, 2, &host(2));
@@ -271,21 +275,21 @@ fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
     advertise(&mut third, 4, &[service]);
     third.set_liveness(2, Liveness::Alive);
     third.set_liveness(2, Liveness::Suspect);
-    assert_eq!(settle(&mut third), ["1 10.9.0.20"]);
+    assert_eq!(backends_after_delay(&mut third), ["1 10.9.0.20"]);
 }
 
 /// The test's underlay has no device, so every probe is lost.
 #[test]
-fn blocked_tunnel_is_avoided_unless_the_peer_has_protocol_version_1() {
-    let [mut first, _] = with_service_in_file();
-    let after_ticks = |node: &mut TestDaemon| {
+fn backends_behind_a_blocked_tunnel_are_avoided_unless_the_peer_has_protocol_version_1() {
+    let [mut first, _] = hosts_with_configured_service();
+    let backends_after_ticks = |node: &mut TestDaemon| {
         (0..4).for_each(|_| node.daemon.fit_in());
         backends(node)
     };
-    assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
+    assert_eq!(backends_after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
     for (version, remote_backend) in [(2, "0 10.9.0.20"), (1, "1 10.9.0.20")] {
         first.edit_view(|view| view.members.get_mut(&HostId(2)).unwrap().version = version);
-        assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", remote_backend]);
+        assert_eq!(backends_after_ticks(&mut first), ["1 10.9.0.10", remote_backend]);
     }
 }
 
@@ -404,14 +408,14 @@ fn many_remote_services_are_added_and_removed_at_once() {
             .map(|number| body(&format!("s{number}"), 100 + number, 8000 + u16::from(number)));
         bodies.chain([extra]).collect::<Vec<_>>()
     };
-    let mut clashing = body("taken", 0, 9000);
+    let mut conflicting = body("taken", 0, 9000);
     // One VIP conflicts with a static address, and one with an allocated address.
     for (address, owner) in [
         ("10.9.0.10".to_owned(), "port `web-1`"),
         (allocated.to_string(), "used by `x` on this host"),
     ] {
-        clashing["vip"] = json!(address);
-        advertise(&mut node, 2, &services_with(clashing.clone()));
+        conflicting["vip"] = json!(address);
+        advertise(&mut node, 2, &services_with(conflicting.clone()));
         assert_eq!(services(&node).len(), 67);
         let reason = exclusion(&node, "taken", 2);
         assert!(reason.contains(owner), "{reason}");
@@ -547,7 +551,7 @@ fn allocation_counts(count: u16) -> [u64; 4] {
 }
 
 #[test]
-fn allocations_per_change_do_not_grow_with_the_model() {
+fn heap_allocations_per_change_do_not_grow_with_the_model() {
     let [small, large] = [1_000, 8_000].map(allocation_counts);
     println!(
         "figure: a remote, a backend, a service and an own record take {small:?} allocations, and {large:?} among eight times as many"

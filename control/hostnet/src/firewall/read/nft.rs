@@ -146,11 +146,11 @@ fn field(expression: &str, attrs: Attributes<'_>) -> Option<Field> {
 
 /// Applies a mask. Shifts and XOR are not implemented.
 fn bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<LoadedRegister> {
-    let is_plain = attrs.number(1) == Some(loaded.register)
+    let is_simple_mask = attrs.number(1) == Some(loaded.register)
         && loaded.mask.is_empty()
         && value(attrs, 5)?.iter().all(|byte| *byte == 0);
     let (register, mask) = (attrs.number(2)?, value(attrs, 4)?);
-    is_plain.then_some(LoadedRegister { register, mask, ..loaded })
+    is_simple_mask.then_some(LoadedRegister { register, mask, ..loaded })
 }
 
 /// Ranges of values, and whether the test is negated.

@@ -13,7 +13,7 @@ pub(super) fn add_match(rule: &mut Rule, attrs: Attributes<'_>) {
         rule.comment = attrs.text(3);
         return;
     }
-    let conditions = conditions(&name, revision, Info(attrs.bytes(3).unwrap_or_default()));
+    let conditions = conditions(&name, revision, MatchData(attrs.bytes(3).unwrap_or_default()));
     rule.conditions.extend(conditions.unwrap_or_else(|| vec![Condition::Unknown]));
 }
 
@@ -43,9 +43,9 @@ pub(super) fn icmp_type(kind: u8) -> Condition {
 
 /// The bytes of an iptables match extension's C struct.
 #[derive(Clone, Copy)]
-struct Info<'a>(&'a [u8]);
+struct MatchData<'a>(&'a [u8]);
 
-impl Info<'_> {
+impl MatchData<'_> {
     fn u8_at(self, offset: usize) -> Option<u8> {
         self.0.get(offset).copied()
     }
@@ -59,7 +59,7 @@ impl Info<'_> {
     }
 }
 
-fn conditions(name: &str, revision: u32, info: Info<'_>) -> Option<Vec<Condition>> {
+fn conditions(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Condition>> {
     let condition = match (name, revision) {
         ("tcp", 0) => return tcp(info),
         ("udp", 0) => return ports(info, info.u8_at(8)?),
@@ -81,7 +81,7 @@ fn conditions(name: &str, revision: u32, info: Info<'_>) -> Option<Vec<Condition
 }
 
 /// `struct xt_tcp`.
-fn tcp(info: Info<'_>) -> Option<Vec<Condition>> {
+fn tcp(info: MatchData<'_>) -> Option<Vec<Condition>> {
     let (option, mask, flags, invert_flags) =
         (info.u8_at(8)?, info.u8_at(9)?, info.u8_at(10)?, info.u8_at(11)?);
     let flags = Condition::masked(Field::Transport(TCP_FLAGS, 1), vec![mask], vec![flags]);
@@ -91,7 +91,7 @@ fn tcp(info: Info<'_>) -> Option<Vec<Condition>> {
 }
 
 /// The source and destination port ranges at the start of `struct xt_tcp` and `struct xt_udp`.
-fn ports(info: Info<'_>, invert_flags: u8) -> Option<Vec<Condition>> {
+fn ports(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Condition>> {
     let side = |offset: usize, bit: u8| {
         let condition = match (info.u16_at(2 * offset)?, info.u16_at(2 * offset + 2)?) {
             (0, u16::MAX) => Condition::Constant(true),
@@ -103,7 +103,7 @@ fn ports(info: Info<'_>, invert_flags: u8) -> Option<Vec<Condition>> {
 }
 
 /// `struct xt_multiport_v1`: side, count, 15 ports, 15 flags that mark the start of a range, invert.
-fn multiport(info: Info<'_>) -> Option<Condition> {
+fn multiport(info: MatchData<'_>) -> Option<Condition> {
     let offset = *[0, 2].get(usize::from(info.u8_at(0)?))?;
     let (mut ranges, mut index) = (Vec::new(), 0);
     while index < usize::from(info.u8_at(1)?) {
@@ -115,7 +115,7 @@ fn multiport(info: Info<'_>) -> Option<Condition> {
 }
 
 /// `struct xt_conntrack_mtinfo2` and `3`, if only the state is tested.
-fn conntrack(info: Info<'_>) -> Option<Condition> {
+fn conntrack(info: MatchData<'_>) -> Option<Condition> {
     const STATE_FLAG: u16 = 1;
     const ALIAS_FLAG: u16 = 1 << 13;
     let (flags, invert_flags, states) = (info.u16_at(146)?, info.u16_at(148)?, info.u16_at(150)?);
@@ -137,7 +137,7 @@ mod tests {
             revision in 0..4_u32,
             bytes in prop::collection::vec(any::<u8>(), 0..167),
         ) {
-            let result = conditions(&name, revision, Info(&bytes));
+            let result = conditions(&name, revision, MatchData(&bytes));
             prop_assert!(result.is_none() || bytes.len() >= 4);
         }
     }

@@ -9,7 +9,7 @@ use super::*;
 const LOCAL_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 11]);
 
 #[test]
-fn peer_rows_follow_resolved_next_hops() {
+fn tunnel_headers_are_updated_when_next_hops_are_resolved() {
     let text = "[underlay]\ndevice = \"eth0\"\naddress = \"2001:db8::11\"\n\
                 [[peer]]\nname = \"b\"\naddress = \"2001:db8::12\"\n\
                 [[peer]]\nname = \"c\"\naddress = \"2001:db8::13\"\n\

@@ -45,7 +45,7 @@ fn service_tables_track_added_moved_and_removed_backends() {
     ];
     let mut switch = Incremental::new(0);
     for (step, (text, expected)) in (1..).zip(states) {
-        let (old_ring, old_revision) = (ring(&switch.tables), switch.tables.served);
+        let (old_ring, old_revision) = (service_pointer(&switch.tables), switch.tables.served);
         switch.set(&desired_of(&text), step);
         let Incremental { inventory, tables } = &switch;
         let segment = inventory.model().networks["web"].id;
@@ -57,9 +57,13 @@ fn service_tables_track_added_moved_and_removed_backends() {
             if text.contains("[[service]]") { vec![v4, v6, v4, v6] } else { vec![] };
         assert_eq!(backend_counts, expected_counts, "{text}");
         if step == 4 {
-            assert_eq!((old_ring, old_revision), (ring(tables), tables.served), "it is unaffected");
+            assert_eq!(
+                (old_ring, old_revision),
+                (service_pointer(tables), tables.served),
+                "it is unaffected"
+            );
         } else if step == 6 {
-            assert_ne!(old_ring, ring(tables), "a new weight rebuilds the ring");
+            assert_ne!(old_ring, service_pointer(tables), "a new weight rebuilds the ring");
             assert!(old_revision < tables.served, "conntrack must be revalidated");
         }
     }
@@ -85,7 +89,7 @@ fn draining_backends_get_new_connections_only_without_active_ones() {
 }
 
 /// The heap address of the first compiled service, which shows whether it was rebuilt.
-fn ring(tables: &Tables) -> Option<usize> {
+fn service_pointer(tables: &Tables) -> Option<usize> {
     let services = tables.segments.iter().find_map(|row| row.services.as_ref())?;
     let (_, service) = services.all().next()?;
     Some(Arc::as_ptr(service).addr())

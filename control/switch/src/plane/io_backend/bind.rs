@@ -13,7 +13,7 @@ use super::{IoBackendError, OpenRequest};
 /// How long the kernel may take to release a queue after its socket was closed.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) struct Binder<'a> {
+pub(super) struct QueueBinder<'a> {
     pub(super) request: &'a OpenRequest<'a>,
     pub(super) link: &'a Link,
     pub(super) queues: u32,
@@ -21,7 +21,7 @@ pub(super) struct Binder<'a> {
     pub(super) depth: u32,
 }
 
-impl Binder<'_> {
+impl QueueBinder<'_> {
     /// Binds all queues and appends them to `sockets`. Hardware uses the first of `bindings` that
     /// works, and a virtual device uses copy mode. Returns why zero-copy failed, if it was tried.
     /// If every binding fails, returns the last error and leaves nothing open.
@@ -64,7 +64,7 @@ impl Binder<'_> {
         Err(failure)
     }
 
-    /// Binds the first queue with `open`, and the others with the same settings. Each fill ring is
+    /// Binds the first queue with `open`, and the others in the same mode. Each fill ring is
     /// filled at once, since an empty zero-copy queue also drops the host's packets.
     fn bind_all(
         &self,

@@ -16,7 +16,7 @@ use super::bind::settings;
 use super::program::AttachedProgram;
 use super::queue_owners::Sockets;
 use super::receiver::{Receiver, queues};
-use super::stack::Stack;
+use super::stack::DeviceStack;
 use super::xdp_backend::receivers;
 use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, choose,
@@ -83,12 +83,12 @@ fn take_over_xdp(
 /// Rebuilds the inherited sockets, which each worker lists in the order of [`Sockets::finish`]. `None` if a socket is missing or left over.
 fn restore_sockets(
     request: &OpenRequest<'_>,
-    stack: &Stack,
+    stack: &DeviceStack,
     counts: &[Queues],
     workers: &mut [Queue<OwnedFd>],
 ) -> Result<Option<Sockets>, IoBackendError> {
     let mut sockets = Sockets { owners: workers.len(), ..Sockets::default() };
-    if stack.is_lower {
+    if stack.uses_lower_devices {
         let take = |worker_queue| take_packet_socket(request, worker_queue, Frames::Nothing);
         sockets.senders.extend(workers.iter_mut().filter_map(take));
     }
@@ -103,7 +103,8 @@ fn restore_sockets(
             sockets.queues.push(AfXdp::take_over(ledger, settings, files, &parameters)?);
         }
     }
-    let mut is_complete = !stack.is_lower || sockets.senders.len() == request.workers.len();
+    let mut is_complete =
+        !stack.uses_lower_devices || sockets.senders.len() == request.workers.len();
     match request.frame_match {
         FrameMatch::Macs { .. } => {
             sockets.groups = take_packet_socket(request, &mut workers[0], Frames::Groups);

@@ -31,7 +31,7 @@ pub(super) struct Sockets {
 
 /// How many workers serve a device whose AF_XDP sockets also transmit. A socket transmits on the TX queue
 /// with the same number as its RX queue, so each worker's first queue must exist in both directions.
-pub(super) fn duplex_owners(queues: Queues, workers: usize) -> usize {
+pub(super) fn duplex_worker_count(queues: Queues, workers: usize) -> usize {
     (queues.receive.min(queues.send) as usize).min(workers).max(1)
 }
 
@@ -90,14 +90,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_queue_has_an_owner_that_can_transmit() {
+    fn every_rx_queue_is_assigned_to_a_worker_with_a_tx_queue() {
         for (receive, send, workers, owners) in [
             (5, 5, 2, vec![0, 1, 0, 1, 0]),
             (2, 8, 4, vec![0, 1]),
             (4, 2, 4, vec![0, 1, 0, 1]),
             (3, 1, 2, vec![0, 0, 0]),
         ] {
-            let count = duplex_owners(Queues { receive, send }, workers);
+            let count = duplex_worker_count(Queues { receive, send }, workers);
             assert_eq!((0..owners.len()).map(|n| n % count).collect::<Vec<_>>(), owners);
         }
     }

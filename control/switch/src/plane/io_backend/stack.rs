@@ -10,12 +10,12 @@ use thiserror::Error;
 
 /// The devices on which a device's frames arrive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::plane) struct Stack {
+pub(in crate::plane) struct DeviceStack {
     /// At least one, ordered by index.
     pub(super) devices: Vec<Link>,
     /// The VLAN tag that the frames have on those devices.
     pub(super) vlan: Option<Vid>,
-    pub(super) is_lower: bool,
+    pub(super) uses_lower_devices: bool,
 }
 
 /// Why AF_XDP would lose frames of a device.
@@ -41,7 +41,7 @@ pub enum Unsupported {
     Kind(String, String),
 }
 
-impl Stack {
+impl DeviceStack {
     /// Resolves the lower devices of `link` among all `links` of its namespace.
     pub(super) fn of(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
         let (mut devices, mut vlan) = (Vec::new(), None);
@@ -58,8 +58,8 @@ impl Stack {
             pending_links.extend(lower);
         }
         devices.sort_by_key(|device| device.index);
-        let is_lower = devices.iter().any(|device| device.index != link.index);
-        Ok(Self { devices, vlan, is_lower })
+        let uses_lower_devices = devices.iter().any(|device| device.index != link.index);
+        Ok(Self { devices, vlan, uses_lower_devices })
     }
 }
 
@@ -99,8 +99,8 @@ mod tests {
         Link { lower: Some(lower), vlan: Vid::new(10), ..link(index, Some("vlan"), None) }
     }
 
-    fn of_first(links: &[Link]) -> Result<Stack, Unsupported> {
-        Stack::of(&links[0], links)
+    fn of_first(links: &[Link]) -> Result<DeviceStack, Unsupported> {
+        DeviceStack::of(&links[0], links)
     }
 
     #[test]
@@ -108,12 +108,17 @@ mod tests {
         let members = [link(3, None, Some(2)), link(4, None, Some(2))];
         let other_links = [vlan(1, 2), link(2, Some("bond"), None), link(5, None, None)];
         let links = [&other_links[..], &members].concat();
-        let lower = |vlan| Ok(Stack { devices: members.to_vec(), vlan, is_lower: true });
-        assert_eq!(Stack::of(&links[0], &links), lower(Vid::new(10)));
-        assert_eq!(Stack::of(&links[1], &links), lower(None));
+        let lower =
+            |vlan| Ok(DeviceStack { devices: members.to_vec(), vlan, uses_lower_devices: true });
+        assert_eq!(DeviceStack::of(&links[0], &links), lower(Vid::new(10)));
+        assert_eq!(DeviceStack::of(&links[1], &links), lower(None));
         assert_eq!(
-            Stack::of(&links[2], &links),
-            Ok(Stack { devices: vec![links[2].clone()], vlan: None, is_lower: false })
+            DeviceStack::of(&links[2], &links),
+            Ok(DeviceStack {
+                devices: vec![links[2].clone()],
+                vlan: None,
+                uses_lower_devices: false
+            })
         );
     }
 
@@ -122,7 +127,10 @@ mod tests {
         let links = [link(1, Some("bridge"), None), link(2, None, Some(1)), link(3, None, Some(1))];
         let devices = vec![links[1].clone()];
         assert_eq!(of_first(&links[..1]), Err(Unsupported::NoLower("d1".to_owned())));
-        assert_eq!(of_first(&links[..2]), Ok(Stack { devices, vlan: None, is_lower: true }));
+        assert_eq!(
+            of_first(&links[..2]),
+            Ok(DeviceStack { devices, vlan: None, uses_lower_devices: true })
+        );
         assert_eq!(of_first(&links), Err(Unsupported::BridgePorts("d1".to_owned(), 2)));
         let filtering = [Link { filters_vlans: true, ..links[0].clone() }, links[1].clone()];
         assert_eq!(of_first(&filtering), Err(Unsupported::VlanFiltering("d1".to_owned())));

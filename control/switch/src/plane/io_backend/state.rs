@@ -11,7 +11,7 @@ use netdev::xdp::{self, Program};
 
 use super::IoBackendError;
 use super::receiver::Receiver;
-use super::stack::Stack;
+use super::stack::DeviceStack;
 use crate::plane::fill::Grant;
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::offloads::DisabledOffloads;
@@ -198,15 +198,16 @@ impl IoBackend {
             Self::Xdp { receiver, .. } => receiver.is_outdated_by(now.mtu).then_some(MTU_REASON),
             Self::Lower { .. } => {
                 let links = netns.run(|| Netlink::open()?.links()).ok()?.ok()?;
-                let is_current =
-                    Stack::of(now, &links).is_ok_and(|Stack { devices, is_lower, .. }| {
-                        is_lower
+                let is_current = DeviceStack::of(now, &links).is_ok_and(
+                    |DeviceStack { devices, uses_lower_devices, .. }| {
+                        uses_lower_devices
                             && devices.len() == self.parts().len()
                             && self
                                 .receivers()
                                 .zip(&devices)
                                 .all(|(old, new)| old.is_valid_for(new))
-                    });
+                    },
+                );
                 (!is_current).then_some("its lower devices have changed")
             }
             // Native XDP and zero-copy may be available at the smaller MTU.

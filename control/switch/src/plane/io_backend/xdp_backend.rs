@@ -8,11 +8,11 @@ use netdev::netlink::{Link, Netlink};
 use netdev::sysfs;
 use netdev::xdp::{self, InheritedPins};
 
-use super::bind::Binder;
+use super::bind::QueueBinder;
 use super::program::{AttachedProgram, activate};
-use super::queue_owners::{Sockets, duplex_owners};
+use super::queue_owners::{Sockets, duplex_worker_count};
 use super::receiver::{Receiver, queues};
-use super::stack::Stack;
+use super::stack::DeviceStack;
 use super::{
     BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, packet_queues,
     vxlan_queues,
@@ -25,10 +25,11 @@ pub(in crate::plane) fn open_xdp(
     request: &OpenRequest<'_>,
     why: BackendReason,
 ) -> Result<OpenedBackend, IoBackendError> {
-    let (Stack { devices, vlan, is_lower }, workers) = (receivers(request)?, request.workers.len());
+    let (DeviceStack { devices, vlan, uses_lower_devices }, workers) =
+        (receivers(request)?, request.workers.len());
     // Open the kernel sockets first, since a failure here needs no cleanup.
     let mut sockets = Sockets { owners: workers, ..Sockets::default() };
-    if is_lower {
+    if uses_lower_devices {
         sockets.senders = packet_queues(request, Frames::Nothing, workers)?;
     }
     match request.frame_match {
@@ -74,10 +75,12 @@ pub(super) fn remove_previous_program(request: &OpenRequest<'_>) -> Result<(), I
 
 /// The devices that receive a port's frames. Fails if something rules AF_XDP out that can be found
 /// without changing a device: it is in use, or has fixed offloads.
-pub(in crate::plane) fn receivers(request: &OpenRequest<'_>) -> Result<Stack, IoBackendError> {
+pub(in crate::plane) fn receivers(
+    request: &OpenRequest<'_>,
+) -> Result<DeviceStack, IoBackendError> {
     // A veth that heddle created has no lower devices and no fixed offloads.
     if request.is_own_device {
-        return Ok(Stack::of(request.link, &[])?);
+        return Ok(DeviceStack::of(request.link, &[])?);
     }
     let (link, frame_match) = (request.link, request.frame_match);
     let stack =
@@ -94,10 +97,10 @@ pub(super) fn usable_stack(
     link: &Link,
     links: &[Link],
     frame_match: &FrameMatch<'_>,
-) -> Result<Stack, IoBackendError> {
-    let stack = Stack::of(link, links)?;
+) -> Result<DeviceStack, IoBackendError> {
+    let stack = DeviceStack::of(link, links)?;
     // The program would take the frames of LACP and of other VLANs too.
-    if stack.is_lower && matches!(frame_match, FrameMatch::All(_)) {
+    if stack.uses_lower_devices && matches!(frame_match, FrameMatch::All(_)) {
         return Err(IoBackendError::Stacked(link.name.clone()));
     }
     stack.devices.iter().try_for_each(check_offloads).map(|()| stack)
@@ -109,13 +112,13 @@ fn check_offloads(link: &Link) -> Result<(), IoBackendError> {
     if offloads::fixed_on(link, &TAG_STRIPPING)?.is_some() {
         return Err(IoBackendError::Tags(device));
     }
-    // This applies even if only tunnels are redirected: attaching in skb mode would cause a kernel
+    // Check this even if only tunnels are redirected: attaching in skb mode would cause a kernel
     // warning.
     let fixed_feature = offloads::fixed_on(link, &MERGING)?;
     fixed_feature.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
 }
 
-fn direct_queue_owners(
+fn serving_worker_count(
     request: &OpenRequest<'_>,
     link: &Link,
     queue_counts: Queues,
@@ -124,7 +127,7 @@ fn direct_queue_owners(
     let tx_queues = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
     // Without sysfs, the first queue is the only one that is certain to transmit.
     let send_count = tx_queues.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
-    Ok(duplex_owners(Queues { send: send_count, ..queue_counts }, request.workers.len()))
+    Ok(duplex_worker_count(Queues { send: send_count, ..queue_counts }, request.workers.len()))
 }
 
 /// Attaches the program to one device, and adds its queues to `sockets`.
@@ -148,10 +151,11 @@ fn open_device(
     // Count queues after attaching, which makes virtio-net use more of them.
     let result = queues(request.netns, link).and_then(|queue_counts| {
         if sockets.senders.is_empty() {
-            sockets.owners = direct_queue_owners(request, link, queue_counts)?;
+            sockets.owners = serving_worker_count(request, link, queue_counts)?;
         }
         let fill = request.resources.fill(queue_counts.receive)?;
-        let binder = Binder { request, link, queues: queue_counts.receive, depth: fill.depth() };
+        let binder =
+            QueueBinder { request, link, queues: queue_counts.receive, depth: fill.depth() };
         let refusal = binder.bind(&bindings, sockets)?;
         let new_sockets = sockets.queues[start..].iter().map(AfXdp::socket);
         activate(&mut attached.program, new_sockets, rules.as_deref())?;

@@ -77,13 +77,13 @@ pub(super) fn attach(
 
 /// Counts the packets that match no offloaded flow and are dropped because the slow-path TAP's
 /// queues are full. Only the kernel sees these drops.
-pub(super) struct LostMisses {
+pub(super) struct SlowPathDrops {
     netlink: Netlink,
     last_total: u64,
     counters: Arc<PortCounters>,
 }
 
-impl LostMisses {
+impl SlowPathDrops {
     /// Starts counting, into the underlay's `counters`.
     pub(super) fn open(
         resources: &PortResources,

@@ -233,7 +233,7 @@ impl Port {
     /// Releases a port that has lost its device. Its queues would keep the namespace alive.
     fn close(&mut self, plane: &Plane, reason: &str) -> Result<(), WorkerError> {
         self.release(plane, reason)?;
-        plane.mac_table.mark_lost(self.id());
+        plane.mac_table.schedule_flush(self.id());
         tracing::info!(port = self.name(), "{reason}");
         Ok(())
     }
