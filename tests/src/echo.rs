@@ -36,14 +36,14 @@ pub fn wait_for_server(client: &impl Namespace, (ip, port): (impl Display, u16))
     eventually(&format!("{ip} responds at port {port}"), || connect(client, (&ip, port)).ok())
 }
 
-/// Opens a TCP connection and consumes the greeting.
+/// Opens a TCP connection and reads the server's first line.
 pub fn open(client: &impl Namespace, server: (impl Display, u16)) -> TcpStream {
     let mut stream = connect(client, server).unwrap();
     read_greeting(&mut stream);
     stream
 }
 
-/// The greeting of a new TCP connection.
+/// Opens a TCP connection, and returns the server's number and the client address that the server sees.
 pub fn tcp_greeting(client: &impl Namespace, server: (impl Display, u16)) -> Greeting {
     read_greeting(&mut connect(client, server).unwrap())
 }
@@ -85,7 +85,7 @@ pub fn round_trip(stream: &mut TcpStream) {
     assert_eq!(&reply, b"still there?");
 }
 
-/// Reads the greeting, and nothing after it.
+/// Reads the server's first line (its number and the client's address), and nothing after it.
 pub fn read_greeting(stream: &mut impl Read) -> Greeting {
     let mut greeting = Vec::new();
     while greeting.last() != Some(&b'\n') {
@@ -96,7 +96,7 @@ pub fn read_greeting(stream: &mut impl Read) -> Greeting {
     parse_greeting(&greeting)
 }
 
-/// Parses a greeting.
+/// Parses the server's first line into its number and the client's address.
 pub fn parse_greeting(greeting: &[u8]) -> Greeting {
     let text = std::str::from_utf8(greeting).unwrap().trim_end();
     let (number, address) = text.split_once(' ').unwrap();

@@ -12,7 +12,7 @@ use crate::{DEVICE, Namespace, container_mac, host_device};
 /// The host's device that is the parent of its networks.
 pub const NIC: &str = "nic0";
 
-/// The other end of [`NIC`].
+/// The name of the veth peer of [`NIC`], which is in the namespace that represents the LAN.
 pub const WIRE: &str = "wire0";
 
 const BRIDGE: &str = "br0";

@@ -25,10 +25,10 @@ const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 /// The maximum of datagrams in flight. The shortest queue, that of a veth with XDP, holds 256.
 const WINDOW: u64 = 48;
 
-/// The interval while the window is full. Its datagrams may have been dropped, and only a later one reopens it.
+/// The send interval while the window is full. The datagrams in flight may have been dropped, and only a later arrival reopens the window.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The maximum of datagrams with which a delayed sender catches up.
+/// The largest burst of datagrams that a delayed sender uses to catch up.
 const BURST: u32 = 128;
 
 /// A flow that runs until [`Paced::stop`].

@@ -225,7 +225,7 @@ impl Plan {
         entry.unwrap_or_else(|| panic!("no port is called {port}")).kind
     }
 
-    /// The address of a port, unless it is automatic.
+    /// The static address of a port. It does not apply to a port whose address IPAM assigns.
     pub fn address(&self, port: &str, family: Family) -> IpAddr {
         let position =
             |network: &Network| network.ports.iter().position(|entry| entry.name == port);

@@ -1,4 +1,4 @@
-//! The fixture, the types of other crates that its methods take and return, and those that most tests use.
+//! Re-exports for the end-to-end tests: the test fixture, the types in its method signatures, and other commonly used items.
 
 pub use std::collections::{BTreeMap, BTreeSet};
 pub use std::io::{self, ErrorKind, Read, Write};

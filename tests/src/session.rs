@@ -25,7 +25,7 @@ pub struct Session {
 struct Connection {
     /// Locked during each exchange.
     stream: Mutex<TcpStream>,
-    /// Locked during a pause. A mutex is not fair, so the client would otherwise keep `stream`.
+    /// Held during a pause. Mutexes are not fair, so without this one the client thread would keep re-locking `stream`.
     pause: Mutex<()>,
 }
 
@@ -68,7 +68,7 @@ impl Session {
         let [client_port, server_port] =
             [stream.local_addr(), stream.peer_addr()].map(|address| address.unwrap().port());
         let [client, server] = &self.namespaces;
-        // A retransmission after a mere delay is counted at both ends.
+        // A spurious retransmission is counted by both sender and receiver, so the counts differ only after a loss.
         wait_until("every segment of the session has arrived", || {
             let [sent, received] = data_segments(client, client_port, server_port);
             data_segments(server, server_port, client_port) == [received, sent]

@@ -92,7 +92,7 @@ fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
     switch.stop()
 }
 
-/// Starts heddle with many services. Each has another port, so no two share a Maglev table.
+/// Starts heddle with many services. Each has a different port, so no two share a Maglev table.
 fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let host = context.lab.container(&context.name("services"))?;
     let mut config = network::host_table(context.lab, &host, &[]);

@@ -16,7 +16,7 @@ use crate::lab::{Error, vxlan};
 
 const KERNEL: &str = "kernel VXLAN";
 
-/// Its hosts track connections and masquerade egress, as heddle's and Docker's do.
+/// The baseline whose hosts also track connections and masquerade egress traffic, as hosts with heddle or Docker do.
 pub(super) const KERNEL_WITH_RULES: &str = "kernel VXLAN, Docker's rules";
 
 const KERNEL_ESP: &str = "kernel VXLAN in ESP";
@@ -98,7 +98,7 @@ pub(super) fn encrypted_tso(context: &Comparison<'_>, table: &mut Table<'_>) -> 
     measure_encrypted(context, table, Underlay { plain: true, ..Underlay::default() }, [0.5, 3.0])
 }
 
-/// `targets` are the ratios of one stream to kernel VXLAN and to wireguard-go.
+/// `targets` are the required ratios of heddle's single-stream throughput to kernel VXLAN's and to wireguard-go's.
 fn measure_encrypted(
     context: &Comparison<'_>,
     table: &mut Table<'_>,

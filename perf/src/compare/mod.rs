@@ -47,14 +47,14 @@ impl Options {
     }
 }
 
-/// Further choices of `heddle perf compare`.
+/// Options of `heddle perf compare` that select rows and paired measurements.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
 pub struct Selection {
-    /// The number of short pairs of measurements in the tables of TCP and in `apps`. They then compare only
-    /// heddle's default with their main baseline.
+    /// The number of short, alternating measurements of heddle and its baseline in the TCP tables and in `apps`. If it is set, these tables
+    /// compare only heddle's default configuration with their main baseline.
     pub pairs: Option<NonZeroUsize>,
-    /// Parts of the names of the [rows](app_rows) of `apps` to measure; empty for all.
+    /// Substrings that select [rows](app_rows) of the table `apps` by name; empty for all.
     pub rows: Vec<String>,
 }
 
@@ -67,7 +67,7 @@ impl Selection {
 /// The function that measures one table.
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
-/// All tables: the name on the command line, which neighbours may share, the heading, and the measuring function.
+/// All tables: the name on the command line (consecutive tables may share one), the heading, and the measuring function.
 const TABLES: [(&str, &str, Measure); 13] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
@@ -103,7 +103,7 @@ pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Resul
     run_selection(options, Selection::default(), cancel, document)
 }
 
-/// As [`run`], with further choices.
+/// Like [`run`], with a [`Selection`] of rows and paired measurements.
 pub fn run_selection(
     options: &Options,
     selection: Selection,
@@ -204,9 +204,9 @@ struct RunLength {
     time: Duration,
     /// How many frame sizes the packet rate benchmark uses.
     sizes: usize,
-    /// A search's initial trial duration, final trial duration, and duration sum per load.
+    /// For the throughput search: the initial trial duration, the final trial duration, and the total trial time per load.
     trials: [Duration; 3],
-    /// The relative width of a search's result.
+    /// The maximum gap between the bounds that a throughput search finds, relative to the upper bound.
     width: f64,
 }
 
@@ -281,14 +281,14 @@ impl<'a> Comparison<'a> {
         })
     }
 
-    /// Whether a table of TCP with this main baseline measures a subject.
+    /// Whether a TCP table measures the system named `subject`. Paired measurements omit most systems except heddle and `baseline`.
     fn includes(&self, subject: &str, baseline: &str) -> bool {
         let paired = [HEDDLE, baseline, tcp::SOURCE_ROUTE, hosts::KERNEL_WITH_RULES];
         self.selection.pairs.is_none() || paired.contains(&subject)
     }
 
-    /// The indices of the subjects in the order of their measurements. Every second repeat is reversed, so that a
-    /// drift of the machine's speed favours none.
+    /// The indices of the systems under test, in measurement order. Every second repeat is reversed, so that a drift of the machine's speed
+    /// favours no system.
     fn interleaved(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
         let repeats = self.selection.pairs.map_or(self.length.repeats, NonZeroUsize::get);
         (0..repeats).flat_map(move |repeat| {
@@ -302,7 +302,7 @@ impl<'a> Comparison<'a> {
         self.selection.pairs.map_or(self.length.time, |_| PAIRED_DURATION)
     }
 
-    /// The CPU use of the busiest of these heddles without traffic. A switch could buy low latency with it.
+    /// The highest CPU use of these heddle processes without traffic. It is reported because a switch can lower its latency by polling.
     fn idle_cpu(&self, pids: &[u32]) -> Result<Reading, Error> {
         let window = if self.options.quick { self.length.time } else { IDLE_WINDOW };
         let highest =
@@ -324,7 +324,7 @@ impl<'a> Comparison<'a> {
         Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])
     }
 
-    /// Creates two containers and connects them through `subject`.
+    /// Creates two containers and connects them through a system under test.
     fn connect(
         &self,
         subject: &dyn Subject,

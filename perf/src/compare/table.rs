@@ -76,13 +76,13 @@ impl<'a> Table<'a> {
         self.document.figures.iter_mut().find(|figure| figure.key == key)
     }
 
-    /// Records a subject that cannot be measured.
+    /// Records a system under test that cannot be measured on this machine.
     pub(super) fn add_unavailable(&mut self, subject: &str, reason: impl Into<String>) {
         let (table, subject, reason) = (self.name.to_owned(), subject.to_owned(), reason.into());
         self.document.unavailable.push(Unavailable { table, subject, reason });
     }
 
-    /// Records a baseline's failure as an unavailable subject. Only a cancellation remains an error.
+    /// If a baseline has failed, records it as unavailable and returns `None`. Only a cancellation remains an error.
     pub(super) fn available<T>(
         &mut self,
         subject: &str,

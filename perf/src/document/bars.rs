@@ -1,4 +1,4 @@
-//! Bar charts of the HTML report: one bar per subject, with its spread, target and reference.
+//! Bar charts of the HTML report: one bar per system under test, with its range, target and reference value.
 
 use maud::{Markup, html};
 
@@ -25,7 +25,7 @@ impl<'a> Bars<'a> {
         quantities.into_iter().filter_map(chart).collect()
     }
 
-    /// Renders the chart. `class` returns the CSS class of a subject's colour.
+    /// Renders the chart. `class` returns the CSS class for the colour of a system under test.
     pub(super) fn draw(&self, class: impl Fn(&str) -> String) -> Markup {
         let values = self.workloads.iter().flatten().copied().flat_map(scale_values);
         let scale_max = values.fold(f64::MIN_POSITIVE, f64::max);

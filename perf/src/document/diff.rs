@@ -160,7 +160,7 @@ fn ratio(heddle: &Figure, peer: &Figure) -> Option<Sample> {
     Some(Sample { spread, repeats: heddle.values.len() })
 }
 
-/// Compares two samples of one figure.
+/// Decides whether a figure differs significantly between the old and the new report.
 fn change(figure: &Figure, peer: Option<&str>, [old, new]: [Sample; 2]) -> Comparison {
     let is_exact = old.repeats == 1 && new.repeats == 1 && EXACT_UNITS.contains(&&*figure.unit);
     if !is_exact && p_value(old.repeats, new.repeats) > SIGNIFICANCE_LEVEL {

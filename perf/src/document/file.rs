@@ -11,29 +11,21 @@ use super::{Document, SCHEMA};
 
 /// An error in reading or writing a report.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// An I/O error on a file or directory.
     #[error("{}: {source}", path.display())]
     File {
-        /// The file or directory.
         path: PathBuf,
-        /// The underlying error.
         source: io::Error,
     },
-    /// The file is not a valid report.
     #[error("{}: not a report of `heddle perf`: {source}", path.display())]
     Json {
-        /// The file.
         path: PathBuf,
-        /// The parse error, with its position.
         source: serde_json::Error,
     },
-    /// The report has another format version.
     #[error("{}: unsupported report format `{found}`: expected `{SCHEMA}`", path.display())]
     Schema {
-        /// The file.
         path: PathBuf,
-        /// The format version in the file.
         found: String,
     },
 }

@@ -98,7 +98,7 @@ fn draw(curve: &[&Figure], subjects: &Subjects<'_>) -> Markup {
     }
 }
 
-/// All subjects of a report, heddle first. Each has one colour throughout the page.
+/// The names of all systems under test in a report, heddle first. Each has one colour throughout the page.
 struct Subjects<'a>(Vec<&'a str>);
 
 impl<'a> Subjects<'a> {
@@ -109,7 +109,7 @@ impl<'a> Subjects<'a> {
         Self([HEDDLE].into_iter().chain(baselines).collect())
     }
 
-    /// The CSS class of a subject's colour. Baselines cycle through six colours.
+    /// The CSS class for the colour of a system under test. Baselines cycle through six colours.
     fn class(&self, subject: &str) -> String {
         match self.0.iter().position(|name| *name == subject) {
             None | Some(0) => "s0".to_owned(),

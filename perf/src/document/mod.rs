@@ -36,7 +36,7 @@ pub const MIN_CPU_SHARE: f64 = 0.98;
 /// The axis name of a latency distribution, on which [`Point::value`] is a percentile such as 99.9.
 pub const PERCENTILE: &str = "percentile";
 
-/// The subject that all others are compared with.
+/// The name of heddle as a system under test. All other systems are compared with it.
 pub const HEDDLE: &str = "heddle";
 
 /// The report of one run of a `heddle perf` command.
@@ -248,9 +248,9 @@ impl Key {
         Self { table, workload, quantity, subject, at: None }
     }
 
-    /// Whether the keys are equal except for the subject.
+    /// Whether both keys name the same measurement, possibly of different systems under test.
     pub fn is_beside(&self, other: &Self) -> bool {
-        // Workloads differ most often.
+        // The workload is compared first, because it differs most often.
         self.workload == other.workload
             && self.quantity == other.quantity
             && self.at == other.at

@@ -8,14 +8,14 @@ use super::number::{label, spread};
 use super::{Figure, PERCENTILE};
 use crate::spread::Spread;
 
-/// One plot: figures that differ only in subject and horizontal position.
+/// One plot, whose figures differ only in the system under test and in their horizontal position.
 pub(super) struct Plot<'a> {
     pub(super) axis: &'a str,
     pub(super) unit: &'a str,
     pub(super) lines: Vec<Line<'a>>,
 }
 
-/// A subject's curve.
+/// The curve of one system under test.
 pub(super) struct Line<'a> {
     pub(super) subject: &'a str,
     /// The CSS class of its colour.

@@ -30,7 +30,7 @@ const MIN_WIDTH: f64 = 800.0;
 /// The range that the axis always covers, so that a difference of a few percent looks small.
 const MIN_RANGE: [f64; 2] = [0.5, 2.0];
 
-/// One ratio.
+/// One plotted ratio of heddle to a baseline.
 struct Mark {
     panel: String,
     row: String,
@@ -38,7 +38,7 @@ struct Mark {
     ratio: Spread,
 }
 
-/// The marks of one table.
+/// The plotted ratios of one report table.
 struct Grid<'a> {
     title: &'a str,
     marks: Vec<Mark>,
@@ -167,8 +167,7 @@ impl Grid<'_> {
     }
 }
 
-/// The distinct names. A new one goes behind its predecessor, so that a row which the first panel lacks keeps
-/// its place.
+/// The distinct names, each inserted after its predecessor in the input. A row that the first panel lacks thus keeps its position.
 fn merge_in_order<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let (mut merged, mut next) = (Vec::new(), 0);
     for name in names {

@@ -23,7 +23,7 @@ pub enum BenchError {
     Inside(#[from] pipeline::Error),
 }
 
-/// A tester and the ports through which it sends.
+/// A packet generator and sink, together with the ports through which it sends and receives.
 pub struct Bench {
     tester: Tester,
     /// Declared after the tester, so that it is dropped after it.
@@ -96,7 +96,7 @@ mod tests {
         let mut bench = Bench::in_memory(0, source).unwrap();
         let plan = Plan { rate: Some(2e4), burst: 1, amount: Amount::Frames(1_021) };
         bench.set_drain_timeout(Duration::from_secs(15));
-        // A run fits into a ring, so nothing is lost while the worker waits for a CPU.
+        // All frames of a run fit into one ring, so none is lost while the worker waits for a CPU.
         for _ in 0..20 {
             let run = bench.run(&plan, &Cancel::new());
             assert_eq!((run.intended, run.sent, run.lost()), (1_021, 1_021, 0));

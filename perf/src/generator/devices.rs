@@ -43,23 +43,18 @@ pub struct DeviceRef<'a> {
 
 /// Why a device cannot be used.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum DeviceError {
-    /// Packet memory cannot be allocated.
     #[error(transparent)]
     Memory(#[from] ArenaError),
-    /// A namespace can't be entered.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// A netlink request failed.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// An AF_XDP socket or its UMEM cannot be set up.
     #[error(transparent)]
     Socket(#[from] af_xdp::Error),
-    /// A packet socket cannot be opened.
     #[error(transparent)]
     PacketSocket(#[from] SocketError),
-    /// The device cannot be claimed for AF_XDP.
     #[error(transparent)]
     Claim(#[from] ClaimError),
 }
@@ -71,7 +66,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct OpenDevices {
     receiver: Option<(Netns, Claim)>,
-    /// All sockets share its registration.
+    /// The UMEM, which all AF_XDP sockets share.
     _umem: Umem,
 }
 

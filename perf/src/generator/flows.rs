@@ -100,7 +100,7 @@ impl Flows {
 /// cost per packet.
 #[derive(Clone, Debug)]
 pub(super) struct Samples {
-    /// One whole cycle.
+    /// The precomputed choices, which are repeated cyclically.
     pub(super) values: Vec<u32>,
     next: usize,
 }

@@ -52,9 +52,9 @@ pub(super) struct Template {
     pub(super) l3: usize,
     pub(super) l4: usize,
     pub(super) payload: usize,
-    /// The checksum sum of the payload without its stamp.
+    /// The one's-complement sum of the payload, without the generator's trailer.
     pub(super) body: Sum,
-    /// The checksum sum of the pseudo-header's protocol and length.
+    /// The one's-complement sum of the pseudo-header's protocol and length.
     pub(super) pseudo: Sum,
 }
 

@@ -19,21 +19,16 @@ pub const ROOT: &str = "/proc/thread-self/net/pktgen";
 
 /// An error of the kernel's pktgen.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum KernelError {
-    /// The kernel has no pktgen.
     #[error("this kernel has no /proc/net/pktgen: load the module `pktgen`")]
     NotThere,
-    /// pktgen does not support this kind of stream.
     #[error("the kernel's pktgen does not support {0}: omit `--engine kernel`")]
     Unable(&'static str),
-    /// pktgen rejected a command.
     #[error("{}: `{command}`: {source}", path.display())]
     Refused {
-        /// The file.
         path: PathBuf,
-        /// The command.
         command: String,
-        /// The underlying error.
         source: io::Error,
     },
 }

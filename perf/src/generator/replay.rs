@@ -18,22 +18,17 @@ pub const MAX_CAPTURE_BYTES: usize = 1 << 30;
 
 /// Why a capture can't be replayed.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum BadCapture {
-    /// The capture cannot be read.
     #[error(transparent)]
     Capture(#[from] CaptureError),
-    /// The capture exceeds [`MAX_CAPTURE_BYTES`].
     #[error("the capture exceeds {} MiB: split it (`editcap -c`)", MAX_CAPTURE_BYTES >> 20)]
     TooLarge,
-    /// A frame is too long for any device.
     #[error("frame {number} has {length} bytes: the maximum is 65,535")]
     Frame {
-        /// The frame's number, from one.
         number: usize,
-        /// The frame's length in bytes.
         length: usize,
     },
-    /// There is nothing to send.
     #[error("the capture has no frames")]
     Empty,
 }

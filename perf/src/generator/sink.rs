@@ -63,7 +63,7 @@ impl Sink {
         Self::of(Some(run), flows)
     }
 
-    /// Creates a sink that only counts frames, for traffic without stamps.
+    /// Creates a sink that only counts frames, for traffic that lacks the generator's trailer.
     pub fn of_strangers() -> Self {
         Self::of(None, 0)
     }

@@ -19,8 +19,8 @@ pub const STAMP_LEN: usize = size_of::<Stamp>();
 pub struct Stamp {
     /// The run that the frame belongs to. It separates the stream from other traffic on the link.
     pub run: U16,
-    /// Makes the one's-complement sum of the payload, including the stamp, verify (RFC 1071). A datagram's
-    /// checksum then depends only on its headers.
+    /// A filler that makes the Internet checksum of the payload, including this trailer, valid (RFC 1071). A datagram's checksum then depends
+    /// only on its headers.
     pub check: U16,
     /// Bytes of the payload, this stamp included.
     pub payload: U16,
@@ -47,7 +47,7 @@ impl Instant {
         Self(cpu::tsc())
     }
 
-    /// The reading in the 32-bit format of a stamp.
+    /// The time-stamp counter's value in the 32-bit format of [`Stamp::time`].
     #[inline(always)]
     pub fn to_stamp(self) -> U32 {
         U32::new(self.in_units())

@@ -123,7 +123,7 @@ impl Stream {
         }
         let templates = spec.sizes.iter().map(|(size, _)| Template::new(&spec, *size));
         let templates = templates.collect::<Result<_, _>>()?;
-        // Never zero, whatever the seed is.
+        // The generator's state must not be zero, whatever the seed is.
         let mut random = Random(0x8000_0000_0000_0001 ^ spec.seed << 1);
         let sizes = Samples::weighted(spec.sizes.iter().map(|(_, weight)| *weight), &mut random);
         let order = Samples::of_flows(count, order, &mut random);

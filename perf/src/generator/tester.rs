@@ -63,7 +63,7 @@ pub enum Amount {
 /// The result of running a plan.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// Frames that were due.
+    /// The number of frames that were scheduled to be sent.
     pub intended: u64,
     /// Frames that the sending device accepted.
     pub sent: u64,
@@ -82,9 +82,9 @@ pub struct Run {
 
 /// The packet memory and ports of a tester.
 pub struct TesterIo {
-    /// Memory for its frames.
+    /// The buffer pool for the tester's frames.
     pub pool: Pool,
-    /// The port to send by, and all others at which frames may arrive.
+    /// The sending port, followed by all other ports at which frames may arrive.
     pub ports: Vec<Box<dyn Port>>,
 }
 

@@ -11,9 +11,9 @@ use crate::document::Conditions;
 use crate::machine::Worker;
 use crate::search::{Device, Trial};
 
-/// Runs trials on a bench, and records their scheduling conditions.
+/// Runs the trials of a throughput search on a packet generator, and records their scheduling conditions.
 pub struct Trials<'a> {
-    /// The bench that sends and receives.
+    /// The packet generator and sink.
     pub bench: &'a mut Bench,
     /// The forwarding thread whose scheduling delay is measured, if there is one.
     pub worker: Option<Worker>,

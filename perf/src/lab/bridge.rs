@@ -97,7 +97,7 @@ pub(super) fn attach(
         netlink.set_up(bridge)
     })?;
     members.iter().try_for_each(|member| member.configure(mtu))?;
-    // Both ends: the bridge forwards only to ports that are running.
+    // Wait for both ends of each veth, because the bridge forwards only to ports that are running.
     for (number, member) in members.iter().enumerate() {
         lab.wait_until_running(member.device, [member.container])?;
         lab.wait_until_running(&port_name(number), [host])?;

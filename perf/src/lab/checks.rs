@@ -127,7 +127,7 @@ impl Checks {
         }
     }
 
-    /// Compares the throughput of one and of eight TCP streams. `sides` has heddle's pair first.
+    /// Compares heddle's throughput with the baseline's, for one and for eight TCP streams. `sides` has heddle's client and server first.
     pub(super) fn throughput(
         &self,
         label: &str,
@@ -216,7 +216,7 @@ fn measure_interleaved<Side>(
     Ok(both_series)
 }
 
-/// The repeats of one side.
+/// The repeated measurements of one system: heddle or the baseline.
 #[derive(Default)]
 struct Series {
     samples: Vec<Sample>,

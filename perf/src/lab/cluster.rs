@@ -1,4 +1,4 @@
-//! Hosts whose heddles start with only an underlay, and are then driven by the command line.
+//! A heddle cluster in the lab. Each daemon starts with only an underlay configured, and is then set up by CLI commands.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -60,7 +60,7 @@ impl<'a> Cluster<'a> {
         network::api(self.lab, &self.hosts[host])
     }
 
-    /// As [`query::run`], on a host.
+    /// Runs a heddle command against a host's daemon, and returns its output.
     pub(crate) fn run(&self, host: usize, arguments: &str) -> Result<String, Error> {
         query::run(self.heddle, &self.api(host), arguments)
     }

@@ -259,7 +259,7 @@ pub fn remove_leftovers() {
 fn remove(prefix: &str, directory: &Path) {
     let processes =
         names_in(directory).into_iter().filter_map(|name| read_pid_file(directory, &name));
-    // The start time excludes a reused pid.
+    // Comparing the start time avoids killing another process that has reused the pid.
     for process in processes.filter(|process| process.is_alive()) {
         process::signal(process.pid, Signal::KILL);
     }
@@ -284,7 +284,7 @@ fn read_pid_file(directory: &Path, file: &str) -> Option<Identity> {
     Some(Identity { pid, start: fs::read_to_string(directory.join(file)).ok()?.parse().ok()? })
 }
 
-/// The lab's prefix in a name, if the name is one of a lab whose process is gone.
+/// Returns the lab prefix of a namespace or file name, if the process that created that lab has exited.
 fn dead_lab_prefix(name: &str) -> Option<&str> {
     let prefix = name.match_indices('-').nth(3).map_or(name, |(end, _)| &name[..end]);
     let [PREFIX, pid, start, number] = Vec::from_iter(prefix.split('-'))[..] else { return None };

@@ -143,7 +143,7 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // `wait` closes the input first.
+        // `wait` first closes the init process's standard input, which makes it exit.
         let _ = self.init.wait();
     }
 }

@@ -109,7 +109,7 @@ impl Topology {
         &self.plan
     }
 
-    /// The underlay between the hosts.
+    /// The links, bridge and routers of the underlay between the hosts.
     pub fn wire(&self) -> &Fabric {
         &self.fabric
     }
@@ -134,7 +134,7 @@ impl Topology {
         pair(&WEB, &self.containers, [client, server], family)
     }
 
-    /// A client and a server container of the second network.
+    /// A client and a server container of the second, unencrypted network.
     pub fn open_pair(&self, client: usize, server: usize, family: Family) -> Pair<'_> {
         pair(&CLEARTEXT, &self.cleartext, [client, server], family)
     }
@@ -157,7 +157,7 @@ impl Topology {
         Ok(())
     }
 
-    /// Replaces the plan for the heddles that start later.
+    /// Replaces the topology's description for daemons that start later. Running daemons are not reloaded.
     pub fn set_plan(&mut self, plan: Plan) {
         self.plan = plan;
     }

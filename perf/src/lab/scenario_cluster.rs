@@ -68,7 +68,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
 struct Scenario<'a> {
     lab: &'a Lab,
     checks: Checks,
-    /// The clients of [`STEADY_HOSTS`] hosts.
+    /// The HTTP clients on the hosts that are never killed.
     steady_clients: Vec<Clients>,
     fabric: Fabric,
     cluster: Cluster<'a>,
@@ -160,7 +160,7 @@ impl Scenario<'_> {
                 let report = scenario.cluster.show(0, "cluster")?;
                 report["convergence"][key].as_u64().ok_or_else(|| Error::Shown(report.to_string()))
             };
-            // The first host has probed every container except its own.
+            // The first host has measured the time to reach every container except its own.
             let remote_count = scenario.containers.len() as u64 - 1;
             scenario
                 .wait("probes of all containers", || Ok(convergence("changes")? == remote_count))?;

@@ -241,7 +241,7 @@ impl Services {
         self.change("a backend is drained", 0, 0, |services| services.set_state(0, "draining"))?;
         self.change("the drained backend is reactivated", 1, 0, |services| {
             services.set_state(0, "active")?;
-            // The check ends when a backend has stopped serving, so drain another one.
+            // The check waits until a backend stops receiving requests, so it also needs a backend that is draining.
             services.set_state(1, "draining")
         })?;
         self.set_state(1, "active")

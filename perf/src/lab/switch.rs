@@ -170,7 +170,7 @@ impl Switch {
             self.signal(Signal::KILL);
             self.wait(STOP_TIMEOUT)?;
         }
-        // Does nothing if it was waited for already.
+        // `kill` does nothing if the child has already been reaped.
         self.child.kill()?;
         self.child.wait()
     }

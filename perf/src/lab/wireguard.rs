@@ -86,7 +86,7 @@ impl Tunnel {
 impl Drop for Tunnel {
     fn drop(&mut self) {
         for (_, socket) in &self.daemons {
-            // A daemon that failed to start has none.
+            // A daemon that failed to start has no control socket, so errors are ignored.
             let _ = fs::remove_file(socket);
         }
     }

@@ -68,7 +68,7 @@ pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<
             station: workload::mac(1),
             idle: Settings::of(protocol::TCP).idle,
         };
-        // A connection that does not fit is created by its first packet.
+        // If a connection does not fit into the table now, its first packet creates the entry.
         let _ = table.insert(&connection, Tick(0));
         let target = Target::ToService(connection.service);
         let lookup = Lookup { segment, protocol: protocol::TCP, client, way: target };

@@ -56,7 +56,7 @@ pub struct Harness {
     batch: Vec<Packet>,
     counters: Vec<Arc<PortCounters>>,
     now: Nanos,
-    /// Keeps the tables published.
+    /// Held so that the worker's forwarding tables stay available.
     _publication: Arc<Publication<Tables>>,
 }
 
@@ -140,7 +140,7 @@ impl SharedTables {
         })
     }
 
-    /// The offload of [`Variant::Veths`].
+    /// Creates the installer of offloaded flows for the workloads of [`Variant::Veths`].
     fn installer(&self) -> Result<Installer, Error> {
         let table = flows::Table::without_programs(SEEDS[0]);
         let table = table.map_err(|source| Error::System { call: "memfd_create", source })?;

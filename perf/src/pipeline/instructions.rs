@@ -202,7 +202,7 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
 const MONITOR_VARIABLE: &str = "HEDDLE_CALLGRIND_MONITOR";
 
 const BATCH: usize = 256;
-/// Enough batches for the flow cache to fill, or to pause.
+/// Enough batches for the flow cache to fill, or to suspend itself.
 const WARM_UP_BATCHES: usize = 96;
 
 fn packets(workload: &Workload) -> usize {

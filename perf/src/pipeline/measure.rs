@@ -63,7 +63,7 @@ pub fn pair(core: usize) -> Result<[usize; 2], Error> {
     Ok([core, cores.find(|&number| number != core).unwrap_or(core)])
 }
 
-/// The last core and another one, as [`pair`] returns them.
+/// The last core and one other core that this thread may use, as [`pair`] returns them.
 pub(crate) fn default_cores() -> Result<[usize; 2], Error> {
     pair(thread::available_parallelism().map_or(0, |cores| cores.get() - 1))
 }

@@ -87,89 +87,61 @@ impl Default for Options {
 
 /// An error that aborts the benchmark. A regression is not an error, but a failure in the [`Report`].
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The workload name is unknown.
     #[error(
         "`{0}` is not a workload: expected one of {names}",
         names = Workload::all().map(|workload| workload.name).collect::<Vec<_>>().join(", ")
     )]
     UnknownWorkload(String),
-    /// A batch is empty, or larger than a worker's.
     #[error("invalid batch size {0}: expected 1 to 256")]
     BadBatch(usize),
-    /// The number of repeats is zero.
     #[error("no repeats: at least one is needed")]
     NoRepeats,
-    /// The binary counts no allocations.
     #[error("this binary's global allocator is not dataplane::alloc::Counting")]
     NotCounting,
-    /// The core does not exist, or is outside the affinity mask.
     #[error("can't pin to core {core}: {source}")]
     Pin {
-        /// The core.
         core: usize,
-        /// The underlying error.
         source: rustix::io::Errno,
     },
-    /// A workload dropped frames.
     #[error("{workload}: {dropped} frames were dropped")]
     Lossy {
-        /// The workload.
         workload: &'static str,
-        /// The number of dropped frames.
         dropped: u64,
     },
-    /// More workers were asked for than there is memory for.
     #[error("no packet memory for worker {0}")]
     NoWorker(WorkerId),
-    /// Packet memory cannot be allocated.
     #[error(transparent)]
     Arena(#[from] ArenaError),
-    /// Shared memory for a table cannot be allocated.
     #[error(transparent)]
     Shared(#[from] SharedError),
-    /// The learned FDB can't have that size.
     #[error(transparent)]
     Fdb(#[from] BadSize),
-    /// A worker cannot subscribe to the tables.
     #[error(transparent)]
     Subscribe(#[from] SubscribeError),
-    /// A worker failed.
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    /// A thread ended before it had measured.
     #[error("a measuring thread ended early")]
     ThreadEnded,
-    /// A system call failed.
     #[error("{call}: {source}")]
     System {
-        /// The call.
         call: &'static str,
-        /// The underlying error.
         source: io::Error,
     },
-    /// An I/O error on a file.
     #[error("{}: {source}", path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// The underlying error.
         source: io::Error,
     },
-    /// The committed counts can't be read.
     #[error("{}: {source}", path.display())]
     Counts {
-        /// The file.
         path: PathBuf,
-        /// The parse error.
         source: serde_json::Error,
     },
-    /// Callgrind failed.
     #[error("callgrind on {workload} failed:\n{log}")]
     Callgrind {
-        /// The workload.
         workload: &'static str,
-        /// The last lines of its log.
         log: String,
     },
 }

@@ -66,7 +66,7 @@ pub struct Row {
     pub allocations: f64,
     /// The scheduling conditions of the measuring thread.
     pub conditions: Conditions,
-    /// Always `None`.
+    /// Always `None`. The field remains for compatibility with earlier releases.
     #[deprecated(note = "the constant VPP figures were removed")]
     pub vpp: Option<super::workload::Vpp>,
     /// Always `None`: `heddle perf compare vpp` has the targets, as ratios.

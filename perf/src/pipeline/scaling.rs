@@ -23,7 +23,7 @@ pub struct Scaling {
     pub one_mpps: Repeats,
     /// The total rate of two concurrent workers, in Mpps.
     pub two_mpps: Repeats,
-    /// The ratio, repeat by repeat.
+    /// The ratio of the two-worker rate to the one-worker rate, for each repeat.
     pub ratio: Repeats,
     /// The lowest CPU share of any worker, per repeat.
     pub share: Repeats,
@@ -41,7 +41,7 @@ const BATCH: usize = 256;
 const PACKETS_FACTOR: usize = 16;
 
 impl Scaling {
-    /// Whether both workers had their cores.
+    /// Whether each worker had its core to itself.
     pub fn undisturbed(&self) -> bool {
         self.share.spread.median >= MIN_CPU_SHARE
     }

@@ -1,4 +1,4 @@
-//! A workload's tables, and the numbers that its network and ports have in them.
+//! A workload's forwarding tables, and the IDs that its network and ports have in those tables.
 
 use std::io;
 use std::sync::OnceLock;
@@ -51,12 +51,13 @@ impl Topology {
         let topology = Self::find(network, &tables);
         let topology = topology.ok_or_else(|| to_error(io::Error::other("a port is missing")))?;
         if network.is_sealed() {
-            // Keys are not in the configuration.
+            // The ESP keys are not in the configuration file, so they are installed here.
             let peers = (0..).map(PortId).zip(&topology.ports).skip(overlay::TUNNEL.index());
             peers.for_each(|(number, port)| overlay::encrypt_peer(&mut tables, number, *port));
         }
         if let Network::Clients(_) = network {
-            // The clients are behind a router. A configuration can allow that only for a whole network.
+            // The clients are behind a router, so their port needs anti-spoofing off. The configuration file has that setting only per
+            // network.
             tables.ports.row_mut(topology.ports[0].index()).identity = None;
         }
         Ok((topology, tables))

@@ -26,14 +26,14 @@ pub struct Workload {
     pub network: Network,
     /// The frames that they send.
     pub frames: Frames,
-    /// Always `None`.
+    /// Always `None`. The field remains for compatibility with earlier releases.
     #[deprecated(note = "the constant VPP figures were removed")]
     pub vpp: Option<Vpp>,
     /// Always `None`: `heddle perf compare vpp` has the targets, as ratios.
     pub target: Option<f64>,
 }
 
-/// Cycles per packet of VPP. No workload has a value.
+/// VPP's cycles per packet. No workload sets this any more; the type remains for compatibility with earlier releases.
 #[deprecated(note = "the constant VPP figures were removed")]
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Vpp {
@@ -144,7 +144,7 @@ pub(super) enum Variant {
     Default,
     /// The network has no idle services.
     NoServices,
-    /// The endpoints have offload programs, which miss all packets: the second endpoint is closed to offload.
+    /// The endpoints have flow offload programs, but every packet takes the slow path, because offload is disabled for the second endpoint.
     Veths,
     /// Every 16th frame is for the port of a service's backend.
     Mixed,
@@ -187,7 +187,7 @@ impl Workload {
         entry.ok_or_else(|| Error::UnknownWorkload(name.to_owned()))
     }
 
-    /// [`ALL`], and then their variants.
+    /// The workloads of [`ALL`], followed by their variants.
     pub(super) fn all() -> impl Iterator<Item = &'static Self> {
         ALL.iter().chain(VARIANTS.iter().map(|(workload, _)| workload))
     }
@@ -299,7 +299,7 @@ impl Network {
         let table = empty_fdb(FDB_LINES)?;
         if let Self::Learned(count) | Self::Trunks(count) = self {
             learn_in(&table, count, topology.segment, &topology.ports);
-            // As the daemon does with a table in use.
+            // Back the table with huge pages, as the daemon does once a table is in use.
             table.collapse(usize::MAX);
         }
         Ok(Arc::new(table))

@@ -60,7 +60,7 @@ impl Goal {
             && final_trial <= duration_sum
     }
 
-    /// The goal of a stage. Its width is twice that of the next stage, in the load's logarithm.
+    /// The intermediate goal of a search stage. On a logarithmic load scale, its width is twice that of the next stage.
     pub(super) fn stage(&self, stage: usize) -> Self {
         let width = |times| 1.0 - (1.0 - self.width).powi(times);
         let Self { initial_trial, final_trial, .. } = *self;

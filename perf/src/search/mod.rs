@@ -82,25 +82,20 @@ pub struct Throughput {
 
 /// An error that aborts a search.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error<E> {
-    /// The load range is empty or invalid.
     #[error("invalid load range: {min_load} to {max_load} packets per second")]
     BadLoads {
-        /// The minimum load.
         min_load: f64,
-        /// The maximum load.
         max_load: f64,
     },
-    /// A goal's parameters are out of range.
     #[error(
         "invalid goal: ratios and width must be below 1, and initial trial <= final trial <= \
          duration sum: {0:?}"
     )]
     BadGoal(Goal),
-    /// The search did not converge within its time budget.
     #[error("the search did not converge within {0:?} of trials")]
     OverBudget(Duration),
-    /// A trial could not be made.
     #[error("cannot run a trial")]
     Device(#[source] E),
 }

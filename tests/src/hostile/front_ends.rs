@@ -23,7 +23,7 @@ use tokio::task::{LocalSet, spawn_local};
 
 const DIRECTORY: &str = "/run/door";
 const API: &str = "/run/door/heddle.sock";
-/// The egress device's name is taken, so the daemon does not change the host's network stack.
+/// The configured name of the egress device is already in use, so the daemon does not change the host's network stack.
 const CONFIG: &str = "[host]\nstate = \"/run/door/state\"\napi = \"/run/door/heddle.sock\"\n\
                       memory = \"64MiB\"\noffload = \"off\"\n\
                       [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n";
@@ -33,7 +33,7 @@ const MAX_REQUESTS: usize = 16;
 #[derive(Debug, PartialEq)]
 struct Objects {
     networks: BTreeMap<String, Vec<IpNet>>,
-    /// Each with its network and addresses.
+    /// The network and the addresses of each endpoint, by name.
     endpoints: BTreeMap<String, (String, Vec<IpNet>)>,
     services: BTreeMap<String, Vec<BackendTarget>>,
 }

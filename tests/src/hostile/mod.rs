@@ -67,13 +67,13 @@ pub fn run_frames(script: &[u8]) {
     assert_eq!(switch.check_accounting(), Ok(()));
 }
 
-/// The fuzz target `message`.
+/// The fuzz target `message`, for key exchange messages.
 pub use keys::fuzz::listen as run_key_exchange;
 
-/// The fuzz target `names`.
+/// The fuzz target `names`, for DNS messages.
 pub use protocols::dns::fuzz::ask as run_dns;
 
-/// The fuzz targets `datagram` and `request`.
+/// The fuzz targets `datagram` and `request`, for gossip datagrams and cluster requests.
 pub use cluster::fuzz::{hear as run_gossip, serve as run_cluster_requests};
 
 /// The fuzz target `config`: parses a configuration, and compiles a valid one into tables. The error for an invalid one

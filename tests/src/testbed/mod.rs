@@ -34,7 +34,7 @@ pub struct Testbed<T = SingleHost> {
     // Fields are dropped in this order.
     topology: T,
     lab: Lab,
-    /// `None` in the further testbeds of a test.
+    /// The lock that serialises tests. Only the first testbed of a test holds it.
     _lock: Option<TestLock>,
 }
 

@@ -37,7 +37,7 @@ pub fn underlay_modes() -> impl Iterator<Item = (&'static str, Family)> {
 
 /// Builder methods for the plan of an overlay. Settings are whole lines of the configuration file.
 pub trait OverlayPlan: Sized {
-    /// Applies any change.
+    /// Applies a closure that modifies the plan.
     fn with(self, change: impl FnOnce(&mut Plan)) -> Self;
 
     /// Adds a host with kernel VXLAN. Without containers, it is an external client.

@@ -305,7 +305,7 @@ impl Testbed {
     }
 
     fn configuration(&self) -> String {
-        // A container may be missing. Its name has the same prefix as the lab's directory.
+        // A port's container may not exist yet, so its namespace name is derived from the prefix in the name of the lab's directory.
         let prefix = self.directory().file_name().unwrap().display();
         let private_netns = self.host().own_netns();
         self.plan().text(self.directory(), &private_netns, |port| format!("{prefix}-{port}"))

@@ -19,7 +19,7 @@ fn neighbours_and_gateway_reply_to_ping() {
             bed.netns("a").assert_pings(bed.address("b", family), payload);
             bed.netns("a").assert_pings(bed.plan().gateway(1, family), payload);
         }
-        // These are fragmented.
+        // Echo requests of this size are fragmented.
         bed.netns("a").assert_pings(bed.address("b", family), 8000);
         assert_eq!(bed.ping("d", "e", family).lost(), 0);
     }

@@ -115,7 +115,7 @@ fn a_service_outlives_the_host_that_created_it() {
 
     cluster.bed.restart(2, Exit::Killed);
     cluster.bed.reconfigure(2, |text| without_objects(&text));
-    // The host starts with the plan's file, whose port displaces the endpoint until the reload.
+    // The host restarts with its original configuration file, whose static port displaces the API-created endpoint until the reload.
     wait_until("its endpoint is back", || cluster.run(2, "show ports").contains("app-2"));
     cluster.wait_for_backends(2, &[1, 2]);
     assert_eq!(cluster.inspect(2, "service", "own")["host"], "host-1");
@@ -224,7 +224,7 @@ fn a_host_without_endpoints_avoids_a_tunnel_that_never_worked() {
     cluster.bed.host(2).unblock();
     cluster.wait_for_backends(2, &[0, 1]);
 
-    // Probes and their answers cause no further probes.
+    // Tunnel liveness probes and their replies must not trigger further probes.
     wait_within("the tunnels are idle", ELECTION_TIMEOUT, || {
         let before = cluster.run(2, "show peers");
         thread::sleep(Duration::from_secs(3));

@@ -24,7 +24,7 @@ fn containers_lease_their_addresses_from_the_lan() {
     host.retry("test -S /run/cni/dhcp.sock");
     host.start_heddle();
     let keys = r#""parent": "eth0", "ipam": {"type": "dhcp"}"#;
-    // The first creates the network, and the second finds it with a subnet.
+    // The first container's ADD creates the network. The second ADD finds the network, which by then has a subnet.
     for container in ["a", "b"] {
         host.run(&format!("ip netns add {container}"));
         let result = host.run(&cni("ADD", container, keys));

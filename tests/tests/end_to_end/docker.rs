@@ -325,7 +325,7 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
         serve(&engines[host].netns(&name), 80, host);
         engines[host].address_of(&name).parse::<IpAddr>().unwrap()
     });
-    // The greeting identifies the server, and the client address that it sees.
+    // The server's first line identifies the server, and the client address that it sees.
     let greeting = |from: usize, server: &str| {
         let script = format!("nc -w 5 {server} 80 </dev/null");
         let arguments = ["exec", &format!("server-{from}"), "sh", "-c", &script];

@@ -102,7 +102,7 @@ fn a_network_that_a_killed_engine_has_not_stored_is_removed() {
     engine.create_network("--subnet 10.65.0.0/24 kept");
     let before = docker_objects(&bed);
     for step in CREATE_NETWORKS.chunks(1) {
-        // The second run has no handshake.
+        // The step runs twice, so that the counted run does not include the engine's plugin activation calls.
         let [_, earlier_calls] = [(); 2].map(|()| {
             engine.proxy().take_completed();
             run_step(&engine, step);

@@ -30,7 +30,7 @@ fn check_device_names(engine: &Engine) {
         engine.run(&["run", "--rm", "--network", &network, "busybox", "ip", "route"])
     });
     assert_contains(&db_routes, "dev db0");
-    // This name depends on the engine's version.
+    // The default device name depends on the engine's version.
     assert!(routes.contains("dev uplink") || routes.contains("dev eth0"), "{routes}");
     engine.run("network rm own");
 }

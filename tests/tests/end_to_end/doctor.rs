@@ -276,7 +276,7 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     let new_failures = [("subnets later", Failed), ("firewall 10.200.1.192/27", Failed)];
     setup.wait_for(&[&expected[..], &new_failures].concat());
 
-    // Further faults, with the daemon stopped so that only the file counts.
+    // Checks further misconfigurations with the daemon stopped, so that `doctor` reads only the configuration file.
     setup.bed.stop(0, Exit::Stopped);
     setup.write("resolv.conf", &format!("{RESOLVER}nameserver 127.0.0.54\n"));
     setup.bed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");

@@ -34,7 +34,7 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
         for container in [bed.container("a"), bed.container("b"), &twin] {
             // IPv6 addresses on the path are tentative at first.
             container.wait_for_ping(ip(address));
-            // These are fragmented.
+            // Echo requests of this size are fragmented.
             container.assert_pings(ip(address), 4_000);
             let mut stream = connect(container, (address, PORT)).unwrap();
             assert_eq!(read_greeting(&mut stream), (67, ip(host_ip)));

@@ -270,7 +270,7 @@ fn check_beside_docker(docker_is_first: bool) {
     remote.sh(&format!("ip route add 203.0.113.0/24 via {HOST}"));
 
     let early_engine = docker_is_first.then(|| Engine::start(&bed, 0));
-    // Engine 28 enables it with its first bridge network.
+    // Docker Engine 28 enables IP forwarding when it creates its first bridge network.
     early_engine.iter().for_each(|engine| _ = engine.run("network create first"));
     bed.launch(0);
     let engine = early_engine.unwrap_or_else(|| Engine::start(&bed, 0));

@@ -65,7 +65,7 @@ fn hosts_reach_containers_and_vips_on_any_host() {
     }
 }
 
-/// Every host has the gateway's address, and a masquerade may choose any port.
+/// All hosts share the gateway's address, and masquerading may choose any source port, so two hosts can use the same 5-tuple.
 #[test]
 fn two_hosts_reach_a_container_from_the_same_port() {
     let bed = start(None, "");

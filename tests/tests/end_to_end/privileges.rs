@@ -72,7 +72,7 @@ fn memory_is_locked_and_excluded_from_core_dumps() {
     let pid = bed.switch().pid();
     let (_, status) = threads(pid).into_iter().next().unwrap();
     assert_ne!(field(&status, "VmLck"), "0 kB", "no memory is locked");
-    // A control: another program does dump core here.
+    // As a control experiment, check that another program does dump core in this environment.
     let mut child = Command::new("sleep").arg("60").current_dir(bed.directory()).spawn();
     let child = child.as_mut().unwrap();
     send_signal(child.id(), Signal::ABORT);

@@ -5,7 +5,7 @@ use tests::prelude::*;
 use super::cluster::{add_endpoint, start_cluster, wait_for_network, without_objects};
 
 const VIP: &str = "10.200.1.200";
-/// The test can miss a removal if its thread is not scheduled for the whole of it.
+/// The number of attempts. An attempt misses the removal if the test's thread is descheduled for the removal's whole duration.
 const ATTEMPTS: usize = 5;
 
 #[test]

@@ -43,8 +43,8 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     manager
         .run("docker network create -d heddle local && docker run --rm --network local web true");
 
-    // The engine removes a node's network with its last task, and then starts the replacement twice. Engine 28
-    // can take the end of the first attempt for that of the second. So no node's only tasks stop first.
+    // Docker removes a node's network with its last task, and then starts the replacement task twice. Engine 28 can mistake the end of the
+    // first attempt for the end of the second. So this test never stops all tasks of a node before their replacements start.
     let on_manager = "--network mynet --constraint node.role==manager";
     manager.run(&format!("docker service create --detach --name other {on_manager} nginx"));
     let parallel_update = "--update-parallelism 0 --update-order start-first";

@@ -73,7 +73,7 @@ fn flows_stick_to_a_queue_in_both_directions() {
         let local_tap = TapSide::open(&forward, &name, local, remote);
         let remote_tap = TapSide::open(&backward, &name, remote, local);
         for flow in 0..FLOWS {
-            // Twice each: a flow must not jump to the queue that wrote it last.
+            // Each direction sends twice, because a flow must not move to the queue on which its last packet was written.
             for _ in 0..2 {
                 local_tap.send(1000 + flow, 2000);
                 remote_tap.send(2000, 1000 + flow);

@@ -15,7 +15,7 @@ use crate::lab::underlay::Underlay;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 200, 1, 200);
 
-/// The indices of the client and of the replicas in the network.
+/// The indices of the client's container and of the replicas' containers in the network.
 const MEMBERS: [u8; 4] = [0, 1, 2, 3];
 
 /// Where the client and the replicas run.
@@ -24,7 +24,7 @@ pub(super) enum Hosts {
     One,
     /// The replicas are on a second host.
     Overlay,
-    /// As `Overlay`, and heddle encrypts.
+    /// The replicas are on a second host, and heddle encrypts the overlay.
     Encrypted,
 }
 
@@ -98,7 +98,7 @@ impl Deployment {
         Service { client: &self.containers[0], address: VIP.into(), replicas }
     }
 
-    /// The process IDs of the heddles.
+    /// The process IDs of the heddle daemons.
     pub(super) fn pids(&self) -> Vec<u32> {
         self.switches.iter().map(Switch::pid).collect()
     }

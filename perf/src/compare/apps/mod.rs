@@ -20,9 +20,9 @@ const KERNEL: &str = "kernel, nftables DNAT";
 struct Workload {
     name: &'static str,
     program: Program,
-    /// Whether a thread spins on every core.
+    /// Whether a busy-looping thread competes for every core during the measurement.
     is_busy: bool,
-    /// Whether the wire between the hosts segments and checksums for free, as a server's card does.
+    /// Whether the veth between the hosts keeps TSO and checksum offload, to resemble a server's NIC.
     has_wire_offloads: bool,
     /// The target ratios to the kernel, in the order of [`Hosts::ALL`].
     targets: [f64; 3],
@@ -63,7 +63,7 @@ struct Row {
     target: f64,
 }
 
-/// All rows, in the report's order. One host has no wire, and so no row with the wire's offloads.
+/// All rows, in the report's order. A single host has no underlay, and so no row with underlay offloads.
 fn rows() -> impl Iterator<Item = Row> {
     let rows = Hosts::ALL.into_iter().enumerate().flat_map(|(column, hosts)| {
         WORKLOADS.iter().map(move |workload| {
@@ -91,7 +91,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     }
     for rows in selected.chunk_by(|row, next| row.hosts == next.hosts) {
         let hosts = rows[0].hosts;
-        // The deployments of heddle and of the kernel, without and with the wire's offloads.
+        // The deployments of heddle and of the kernel, without and with offloads on the underlay.
         let mut deployments = [None, None];
         for row in rows {
             let has_offloads = row.workload.has_wire_offloads;
@@ -147,7 +147,7 @@ fn measure_row(
     Ok(())
 }
 
-/// Runs `work`, if `is_busy` beside one spinning thread per core. The scheduler treats threads as it does
+/// Runs `work`. With `has_cpu_load`, one busy-looping thread per core runs meanwhile. Threads are used because the scheduler treats them like
 /// processes, and they cannot outlive the benchmark.
 fn with_spinners<T>(is_busy: bool, work: impl FnOnce() -> T) -> T {
     let count = if is_busy { thread::available_parallelism().map_or(1, usize::from) } else { 0 };

@@ -20,21 +20,21 @@ use crate::lab::{Cancel, Error, write_file};
 /// The ports of nginx and of Redis.
 pub(super) const PORTS: [u16; 2] = [80, 6379];
 
-/// The unmeasured start of a turn, in which the client reads the responses that arrived while it was stopped.
+/// The unmeasured start of a client's time slice, in which it reads the responses that arrived while it was suspended.
 const WARM_UP: Duration = Duration::from_millis(10);
 
-/// How long a turn waits for its first request: longer than the retransmission of a SYN.
+/// How long a time slice waits for its first request: longer than the retransmission timeout of a SYN.
 const MAX_STALL: Duration = Duration::from_millis(1500);
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A server with its client's requests.
+/// A server program together with the kind of request that its client sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Program {
     /// A page of 1 kB from nginx, on 32 persistent connections.
     KeepAlive,
-    /// That page with a connection per request, this many at a time.
+    /// A page of 1 kB from nginx with a new connection per request, and this many concurrent connections.
     NewConnections(u8),
     /// A file of 1 MB from nginx, on 8 persistent connections.
     LargeFiles,
@@ -51,14 +51,14 @@ pub(super) struct Service<'a> {
     pub(super) replicas: Vec<(&'a Container, IpAddr)>,
 }
 
-/// Running servers and their stopped client. All are killed on drop.
+/// Running servers and their client, which is suspended between measurements. All are killed on drop.
 pub(super) struct Load {
     program: Program,
     client: Daemon,
     servers: Vec<Daemon>,
 }
 
-/// The measured part of a turn.
+/// The result of the measured part of one time slice of the client.
 pub(super) struct Sample {
     /// Gigabits for [`Program::LargeFiles`], and otherwise requests.
     pub(super) work: f64,
@@ -105,7 +105,7 @@ impl Program {
         Ok(nginx)
     }
 
-    /// The client. Its limit of an hour or of 100 million requests ends it if this process is killed.
+    /// The client's command. Its limit of an hour or of 100 million requests ends the client if this process is killed.
     fn client(self, address: IpAddr) -> Command {
         let connections = match self {
             Self::KeepAlive => 32,
@@ -138,7 +138,7 @@ impl Load {
         let Service { client, address, replicas } = service;
         let mut servers = Vec::new();
         for (replica, _) in replicas {
-            // Otherwise every turn would begin with slow start.
+            // Without this setting, TCP would return to slow start each time the client is resumed.
             replica.set_sysctl("ipv4/tcp_slow_start_after_idle", "0")?;
             servers.push(Daemon::spawn(lab, replica.netns(), program.server(lab, replica)?)?);
         }
@@ -162,14 +162,14 @@ impl Load {
         Ok(load)
     }
 
-    /// Lets the client run for one turn, of which `time` is measured.
+    /// Resumes the client for a warm-up and a measurement of length `time`, and then suspends it.
     pub(super) fn run(&self, time: Duration, cancel: &Cancel) -> Result<Sample, Error> {
         set_paused(self.client.pid(), false);
         thread::sleep(WARM_UP);
         let meter = Meter::start(None);
         let (work_before, started) = (self.work(), Instant::now());
         thread::sleep(time);
-        // A turn without progress would have no ratio. Extend it, so that the stall counts with its length.
+        // A measurement without progress would have no ratio. Extend it, so that the whole stall is counted.
         while self.work() <= work_before && started.elapsed() < MAX_STALL {
             cancel.check()?;
             thread::sleep(POLL_INTERVAL);
@@ -195,7 +195,7 @@ impl Load {
         wrk_failures(&self.client.output())
     }
 
-    /// Stops the client, and waits for the responses in flight, which would otherwise slow the next turn.
+    /// Suspends the client, and waits for the responses in flight, which would otherwise slow the next measurement.
     fn pause(&self, cancel: &Cancel) -> Result<(), Error> {
         set_paused(self.client.pid(), true);
         let (path, mut previous) = (format!("/proc/{}/net/dev", self.client.pid()), None);

@@ -60,7 +60,7 @@ fn start(rig: &Rig<'_>) -> Result<Topology, Error> {
     Ok(hosts)
 }
 
-/// A host's configuration up to its static peers and remotes.
+/// A host's configuration file, truncated before its static peers and remote endpoints.
 fn without_peers(hosts: &Topology, host: usize) -> String {
     hosts.configuration(host).split("[[peer]]").take(1).collect()
 }

@@ -1,4 +1,4 @@
-//! Times of the control plane with a large configuration.
+//! Measures how long control plane operations take with a large configuration.
 
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -38,7 +38,7 @@ pub(super) fn change(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
     slowest_change(hosts.api(0), &CHANGES, percent, &mut || Ok(()))
 }
 
-/// A percentile of the time of the slowest of these requests. `prepare` runs before each kind's repeats.
+/// Repeats each of these API requests, and returns the highest of their latency percentiles. `prepare` runs before each request's repeats.
 pub(super) fn slowest_change(
     api: &Path,
     changes: &[(&str, &str, &str)],
@@ -70,7 +70,7 @@ pub(super) fn metrics(rig: &Rig<'_>) -> Result<Duration, Error> {
     seconds.map(Duration::from_secs_f64).ok_or_else(|| Error::Shown(format!("no metric {name}")))
 }
 
-/// From the start of the process to the first packet, with many networks that the host is a member of.
+/// The time from process start to the first forwarded packet, on a host that is a member of many networks.
 pub(super) fn networks(rig: &Rig<'_>) -> Result<Duration, Error> {
     let network = |number: u32| {
         let subnets = format!("[\"10.{}.{}.0/24\"]", 1 + number / 256, number % 256);

@@ -1,4 +1,4 @@
-//! The time of a change while the flow table is full.
+//! Measures how long a configuration change takes while the flow table is full.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -12,12 +12,12 @@ use crate::lab::network::{self, Kind};
 use crate::lab::peers::NETWORK;
 
 const KIND: Kind = Kind::VethByPacketSockets;
-/// Each socket of a container sends to each of the next container, so that four of them have 44,100 flows.
+/// UDP sockets per container. Each sends to every socket of the next container, so four containers have 44,100 flows.
 const SOCKETS: u16 = 105;
 const MEMBERS: [u8; 4] = [2, 3, 4, 5];
 const MIN_FLOWS: u64 = 40_000;
 
-/// The first service of a network would affect all of its flows.
+/// A service that exists from the start, because adding a network's first service would affect all flows of that network.
 const IDLE_SERVICE: &str =
     "[[service]]\nname = \"idle\"\nnetwork = \"site\"\nports = [{ target = 80 }]\n";
 

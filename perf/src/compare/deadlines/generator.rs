@@ -1,4 +1,4 @@
-//! Whether the packet generator keeps its schedule.
+//! Measures whether the packet generator sends its frames on schedule.
 
 use std::time::Duration;
 

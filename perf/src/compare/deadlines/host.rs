@@ -16,12 +16,12 @@ use crate::lab::switch::Switch;
 use crate::lab::traffic::Pair;
 use crate::lab::traffic::ping::ping;
 
-/// The device of both containers.
+/// The kind of device by which both containers are attached.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Port {
     /// A device that heddle creates.
     Created(Kind),
-    /// An existing veth, with this `io`.
+    /// An existing veth, with this I/O mode (the port's `io` key).
     Existing(&'static str),
 }
 
@@ -44,7 +44,7 @@ pub(super) fn restart(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     })
 }
 
-/// The longest pause of three upgrades.
+/// The longest forwarding pause in three hot restarts.
 pub(super) fn upgrade(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
     let _traffic = host.probes(NETWORK.member_ips(1))?;
@@ -56,7 +56,7 @@ pub(super) fn multicast_restart(rig: &Rig<'_>) -> Result<Duration, Error> {
     Ok(crash_during_multicast(rig)?.2)
 }
 
-/// The longest gap in that multicast stream until heddle has relearned the group's members.
+/// The longest gap in a multicast stream after a crash, until heddle has relearned the group's members.
 pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
     let (host, probes, _) = crash_during_multicast(rig)?;
     let resumed_at = Instant::now();
@@ -77,7 +77,7 @@ fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2],
     Ok((host, probes, time))
 }
 
-/// The longest gap in the host's own traffic on a parent, while heddle starts, changes, crashes and stops.
+/// The longest gap in the host's own traffic on a NIC that it shares with heddle, while heddle starts, reloads, crashes and stops.
 pub(super) fn shared_parent(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut host = Host::new(rig)?;
     host.add_veth(1)?;

@@ -1,4 +1,4 @@
-//! Many hosts on one bridge.
+//! A test LAN of many hosts on one Linux bridge.
 
 use std::net::{IpAddr, Ipv4Addr};
 

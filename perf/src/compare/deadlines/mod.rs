@@ -83,7 +83,7 @@ const ROWS: &[Row] = &[
     ("generator", "delay of a replay's last frame", 100, generator::replay),
 ];
 
-/// A group with a slow setup and several figures: its name, its maximum number of repeats, and its measurement.
+/// A group of measurements that share a slow setup: its name, its maximum number of repeats, and the function that measures.
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>);
 
 const SCENARIOS: [Scenario; 3] = [
@@ -160,5 +160,5 @@ pub(super) fn measure(
     Ok(failures)
 }
 
-/// One repeat of a measurement.
+/// A function that performs one repeat of a measurement and records its results.
 type Measure<'a> = dyn Fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error> + 'a;

@@ -95,7 +95,7 @@ pub(super) fn renumber(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     Ok(reload_time + reach(rig, &hosts, [0, 1])?)
 }
 
-/// The time from the return of the underlay's address to the first packet, whether or not heddle saw it go.
+/// The time from restoring the underlay's IP address to the first packet, whether or not heddle had noticed its removal.
 pub(super) fn address_restored(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut plan = plan(io);
     plan.settings.finds_address = true;
@@ -111,7 +111,7 @@ pub(super) fn address_restored(rig: &Rig<'_>, io: &str) -> Result<Duration, Erro
     })
 }
 
-/// The longest gap while the first published port moves the underlay to AF_XDP, and the last one moves it back.
+/// The longest traffic gap while publishing the first port switches the underlay to AF_XDP, and removing the last switches it back.
 pub(super) fn publish(rig: &Rig<'_>, encryption: Option<Encryption>) -> Result<Duration, Error> {
     let mut plan = Plan { encryption, ..plan("auto") };
     plan.settings.underlay += "direct_return = true\n";
@@ -174,7 +174,7 @@ fn reach(rig: &Rig<'_>, hosts: &Topology, [client, server]: [usize; 2]) -> Resul
     Family::BOTH.into_iter().map(|family| rig.reach(&hosts.pair(client, server, family))).sum()
 }
 
-/// Flows to the second container over IPv4 and IPv6, and one back.
+/// Starts UDP flows to the second container over IPv4 and IPv6, and one flow in the reverse direction.
 fn probes(rig: &Rig<'_>, hosts: &Topology) -> Result<[Probe; 3], Error> {
     let start = |from: usize, family| Probe::start(rig, &hosts.pair(from, 1 - from, family));
     Ok([start(0, Family::V4)?, start(0, Family::V6)?, start(1, Family::V4)?])

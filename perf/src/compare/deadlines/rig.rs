@@ -1,4 +1,4 @@
-//! The lab of one measurement, and the steps that the measurements share.
+//! The test environment of one deadline measurement, and helper functions that all measurements use.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::lab::{Error, query};
 /// The limit of every wait. It is far above all targets.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A crash, and an orderly stop.
+/// The two ways to end heddle: SIGKILL and SIGTERM.
 pub(super) const SHUTDOWNS: [Shutdown; 2] = [Switch::kill, Switch::stop];
 pub(super) type Shutdown = fn(Switch) -> Result<(), Error>;
 
@@ -85,7 +85,7 @@ impl Rig<'_> {
     }
 }
 
-/// Runs socket calls that concern `address` in a namespace.
+/// Runs `work` in a network namespace. `address` is named in the error if a socket call fails.
 pub(super) fn with_sockets<T: Send>(
     netns: &Netns,
     address: SocketAddr,
@@ -96,7 +96,7 @@ pub(super) fn with_sockets<T: Send>(
     Ok(netns.run(work)?.map_err(to_error)?)
 }
 
-/// The longest of the times that `measure` returns for some cases.
+/// Calls `measure` for each case, and returns the longest time.
 pub(super) fn longest<T>(
     cases: impl IntoIterator<Item = T>,
     mut measure: impl FnMut(T) -> Result<Duration, Error>,

@@ -1,5 +1,5 @@
-//! A swarm of three managers and a worker, with real engines, loses each kind of host in turn. A
-//! client outside sends requests to the published port of every node.
+//! Failover times of a Docker swarm with three managers and a worker, in which a host of each role fails in turn. An external client sends
+//! requests to the published port of every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -112,7 +112,7 @@ impl<'a> Swarm<'a> {
         since: SystemTime,
     ) -> Result<(String, SystemTime), Error> {
         let since = since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        // Reading ends at the first line, and the command at its next write or with its engine.
+        // `head` returns after the first event. `docker events` then exits at its next write, or when its engine stops.
         let events = format!(
             "head -n 1 < <(timeout 120 docker events --since {since} --filter 'event=health_status: healthy' \
              --format '{{{{index .Actor.Attributes \"com.docker.swarm.task.id\"}}}} {{{{.TimeNano}}}}' 2> /dev/null)"
@@ -124,7 +124,7 @@ impl<'a> Swarm<'a> {
         Ok((task.to_owned(), UNIX_EPOCH + Duration::from_nanos(ns)))
     }
 
-    /// The leaders of heddle's managers and of the swarm's. Both are the first node until it fails.
+    /// The indices of the Raft leaders of heddle's cluster and of the swarm. Both are the first node until that node fails.
     fn leaders(&self) -> Result<[usize; 2], Error> {
         let leader = self.members(0)?.into_iter().find(|member| member["leads"] == true);
         let leader_name =

@@ -62,7 +62,7 @@ impl Vpp {
         Ok(vpp)
     }
 
-    /// Sends packets of the last stream. Fails unless all of them leave.
+    /// Sends packets of the stream that was added last, and returns VPP's cycles per packet. Fails unless VPP transmits all of them.
     pub(super) fn cycles_per_packet(&self, packets: usize) -> Result<f64, Error> {
         set_paused(self.daemon.pid(), false);
         // The first round refills the caches.

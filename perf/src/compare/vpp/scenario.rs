@@ -17,7 +17,7 @@ pub(super) struct Scenario {
     pub(super) plugin: Option<&'static str>,
     /// CLI commands, one per line.
     pub(super) commands: String,
-    /// Each is sent once to create state. The last one is measured.
+    /// The packet streams. Each is sent once to create state in VPP, and the last one is then measured.
     pub(super) streams: Vec<Stream>,
 }
 
@@ -110,7 +110,7 @@ fn nat() -> String {
 fn stream(workload: &Workload, network: Network, interface: u16) -> Result<Stream, Error> {
     let (workload, port) = (Workload { network, ..*workload }, PortId(interface));
     let mut traffic = Traffic::new(&workload, 0);
-    // A replayed capture repeats its sequence numbers, which extended ones would take for a wrap.
+    // A replayed capture repeats its ESP sequence numbers, which a receiver with ESN would interpret as a wrap-around.
     let peer = PeerEncapsulator::new(network, 0).map(PeerEncapsulator::without_esn);
     let pools = Arena::create(Geometry { owners: 1, small: 1, runs: 1 });
     let mut pool = pools.map_err(pipeline::Error::from)?.remove(0);

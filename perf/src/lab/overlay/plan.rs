@@ -20,7 +20,7 @@ pub struct Plan {
     pub underlay: Underlay,
     /// The overlay implementation of each host.
     pub hosts: Vec<HostKind>,
-    /// The host of each container.
+    /// For each container, the index of its host.
     pub places: Vec<usize>,
     /// The port type of containers on heddle hosts.
     pub kind: Kind,

@@ -48,7 +48,7 @@ struct ForwarderConnection {
     /// The namespace and XDP pins of its devices.
     devices: Option<(Container, Pins)>,
     active_thread: Option<ForwarderThread>,
-    /// `None` while the thread has it.
+    /// The forwarder; `None` while the forwarding thread owns it.
     forwarder: Option<Forwarder>,
     core: usize,
 }
@@ -98,7 +98,7 @@ impl Drop for ForwarderConnection {
         self.stop();
         let Some((host, pins)) = self.devices.take() else { return };
         if let Some(forwarder) = self.forwarder.take() {
-            // Whatever fails to close is removed with the lab.
+            // Close errors are ignored, because the lab's clean-up removes what is left.
             let _ = host.netns().run(|| forwarder.close());
         }
         let _ = pins.close();

@@ -26,7 +26,7 @@ impl Subject for Heddle {
     }
 }
 
-/// The configurations of heddle that the tables of TCP compare.
+/// The configurations of heddle that the TCP benchmarks compare.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Variant {
     /// Veths with offload, as container engines get them.
@@ -45,7 +45,7 @@ impl Variant {
         }
     }
 
-    /// The variant's line in `[host]`.
+    /// The line that this variant adds to the `[host]` table of the configuration.
     pub(crate) const fn setting(self) -> &'static str {
         match self {
             Self::OffloadOff => "offload = \"off\"\n",
@@ -109,7 +109,7 @@ fn bridge_tables(testbed: &Testbed<'_>, kind: Kind) -> String {
 }
 
 impl Instance {
-    /// Starts heddle with `text` behind the keys of `[host]`, without waiting for devices.
+    /// Starts heddle with `text` appended to the `[host]` table of its configuration. Does not wait for devices.
     pub(super) fn spawn(
         testbed: &Testbed<'_>,
         host: Container,

@@ -25,7 +25,7 @@ pub(crate) enum Direction {
 /// What connects the container to its host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Driver {
-    /// heddle, which hands its veth over as to Docker.
+    /// heddle creates the veth, and leaves moving and configuring it to the container engine, as with Docker.
     Handover,
     /// heddle, which configures the container itself, as for CNI. With published ports, that includes a source route.
     Heddle(Variant),
@@ -130,7 +130,7 @@ fn start_bridge(
 /// The link between the host, which has the gateway's address, and the machine outside.
 const OUTSIDE: Network = Network { name: "outside", number: 9, kinds: [Kind::Tap; 2] };
 
-/// The host's device on that link, as [`route`] names it.
+/// The name that [`route`] gives the host's device on the link to the external machine.
 const UPLINK: &str = "near-0";
 
 const READY_TIMEOUT: Duration = Duration::from_secs(15);

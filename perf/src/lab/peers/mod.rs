@@ -32,7 +32,7 @@ pub use tester::AttachedTester;
 
 /// A system under test: something that connects two containers.
 pub trait Subject {
-    /// The subject's name in reports.
+    /// The name of the system under test in reports.
     fn name(&self) -> &'static str;
 
     /// Describes a missing prerequisite, if one can be detected in advance.
@@ -44,7 +44,7 @@ pub trait Subject {
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error>;
 }
 
-/// A subject that is only a name and a function. A missing prerequisite is an error of the function.
+/// A system under test that is defined by a name and a connect function. The function fails if a prerequisite is missing.
 pub(crate) struct Setup(pub(crate) &'static str, pub(crate) fn(&Testbed<'_>) -> ConnectResult);
 
 pub(crate) type ConnectResult = Result<Box<dyn Connection>, Error>;
@@ -71,7 +71,7 @@ pub trait Connection: Send {
         None
     }
 
-    /// Further servers behind that address, besides the second container.
+    /// The servers behind [`Connection::address`], other than the second container.
     fn replicas(&self) -> &[Container] {
         &[]
     }

@@ -1,5 +1,5 @@
-//! Virtual IP implementations to compare: a heddle service, and nftables DNAT and IPVS on a host
-//! that routes to the backends. There are three: a testbed's second container and two replicas.
+//! Virtual IP implementations to compare: a heddle service, and nftables DNAT and IPVS on a host that routes to the backends. The three
+//! backends are a testbed's second container and two replicas.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -14,7 +14,7 @@ const FLOWS: u32 = 64;
 
 /// A tester that sends on the first container's device and verifies what arrives on the second's.
 pub struct AttachedTester {
-    /// The tester.
+    /// The packet generator and sink.
     pub bench: Bench,
     pins: Pins,
 }

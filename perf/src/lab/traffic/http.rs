@@ -81,7 +81,7 @@ fn respond(mut client: TcpStream, body: &str) -> io::Result<()> {
 pub struct Outcome {
     /// The number of responses from each server, by name.
     pub served: BTreeMap<String, u64>,
-    /// Responses in which the server saw another source address than the client's.
+    /// Responses in which the server reported a source address other than the client's.
     pub mistaken: u64,
     /// Requests without a valid response.
     pub failed: u64,

@@ -97,7 +97,7 @@ pub fn bulk(pair: &Pair<'_>, plan: &Bulk, cancel: &Cancel) -> Result<Transfer, E
     replicated_bulk(pair, &[], plan, cancel)
 }
 
-/// As [`bulk`], with further servers behind the pair's address. Their counters are not read.
+/// Like [`bulk`], with additional servers behind the same virtual IP. The kernel counters of those servers are not read.
 pub(crate) fn replicated_bulk(
     pair: &Pair<'_>,
     replicas: &[Container],
@@ -207,7 +207,7 @@ pub fn connections(pair: &Pair<'_>, time: Duration, cancel: &Cancel) -> Result<C
     replicated_connections(pair, &[], time, cancel)
 }
 
-/// As [`connections`], with further servers behind the pair's address.
+/// Like [`connections`], with additional servers behind the same virtual IP.
 pub(crate) fn replicated_connections(
     pair: &Pair<'_>,
     replicas: &[Container],

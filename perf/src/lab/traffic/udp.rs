@@ -35,7 +35,7 @@ pub fn round_trips(
     replicated_round_trips(pair, &[], payload, time, cancel)
 }
 
-/// As [`round_trips`], with further servers behind the pair's address.
+/// Like [`round_trips`], with additional servers behind the same virtual IP.
 pub(crate) fn replicated_round_trips(
     pair: &Pair<'_>,
     replicas: &[Container],
@@ -95,7 +95,7 @@ pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, E
     Ok(Arrivals { sent, ..arrivals[0] })
 }
 
-/// Sockets on one port in the server and in each replica, a connected one in the client, and the address.
+/// Returns the sockets of the server and its replicas (all on one port), the client's connected socket, and the destination address.
 fn open(
     pair: &Pair<'_>,
     replicas: &[Container],

@@ -54,7 +54,7 @@ pub fn draw([core, publisher_core]: [usize; 2]) -> Result<Curves, Error> {
 }
 
 impl Curves {
-    /// Whether the busy worker had its core.
+    /// Whether the measured worker thread had its core to itself.
     pub fn undisturbed(&self) -> bool {
         self.ports.iter().all(|point| point.share.spread.median >= MIN_CPU_SHARE)
     }

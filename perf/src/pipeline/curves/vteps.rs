@@ -29,7 +29,7 @@ pub struct Point {
     pub bytes: usize,
     /// Nanoseconds for the peer, MAC and neighbour lookups of one random packet, without a prefetch.
     pub lookup_ns: Repeats,
-    /// Microseconds to build the tables after one remote has moved to another peer.
+    /// Microseconds to rebuild the tables after one remote endpoint has moved to another VTEP.
     pub move_us: Repeats,
 }
 

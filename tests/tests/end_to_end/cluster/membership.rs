@@ -40,7 +40,7 @@ fn a_host_restarts_while_the_manager_is_down() {
         bed.launch(host);
         bed.reconfigure(host, |text| without_peers(&text));
         bed.wait_for_ping([1, host]);
-        // Traffic also reaches a host that is still only suspect.
+        // Traffic also reaches a host that the failure detector still suspects, so its state needs a separate wait.
         wait_until("the host is marked alive", || member_state(&bed, 1, host) == "alive");
     }
     bed.on(0).run("cluster rm host-3");

@@ -47,7 +47,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         let statistic =
             |host, key: &str| bed.on(host).show("cluster")["convergence"][key].as_u64().unwrap();
         let router = bed.wire().router(0).unwrap().netns();
-        // Cluster traffic still passes.
+        // Only the tunnels are blocked; the cluster's control traffic still passes.
         let block_tunnels =
             || router.block("forward", "udp dport { 4789, 4500 } drop; meta l4proto esp");
         // The first endpoint waits for peers and keys, and the third for the router to unblock.

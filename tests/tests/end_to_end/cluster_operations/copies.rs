@@ -30,7 +30,7 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
     deploy_service(&bed, &["worker"]);
     let new_subnets = roll_back(&[a], || {
         let new_subnets = create_networks(b, "later");
-        // The creator lists a network before it has the managers' view of it.
+        // The creating host lists a new network before it has stored the managers' state that contains the network.
         b.retry(&format!("grep later-2 {STATE}/cluster.json"));
         new_subnets
     });

@@ -40,7 +40,7 @@ fn voters_clocks_certificates_and_the_disk_are_checked() {
 fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
     let bed = start::<2>();
     let [a, b] = &bed.hosts;
-    // To the other host, the second one is 198.51.100.12.
+    // NAT makes the second host appear to the first as 198.51.100.12.
     a.run("ip route add 198.51.100.12 via 192.0.2.12");
     b.run(
         "nft 'table nat { \

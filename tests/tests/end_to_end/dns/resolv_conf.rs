@@ -87,7 +87,7 @@ fn the_first_server_wins_over_a_faster_one() {
 
 #[test]
 fn unreachable_and_failing_servers_are_skipped() {
-    // No route, and a closed port.
+    // The first server has no route, and the port of the second is closed.
     for dead_server in ["192.0.2.53", "127.0.0.2"] {
         let host = Host::start(&format!(
             "nameserver {dead_server}\nnameserver 127.0.0.3\nnameserver 127.4\n"

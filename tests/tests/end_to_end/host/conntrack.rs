@@ -8,7 +8,7 @@ const VIP: &str = "10.200.1.200";
 const ECHO_PORT: u16 = 7001;
 const PUBLISHED_PORT: u16 = 8080;
 
-/// These objects sort before the other networks and before `b`, which are therefore renumbered at the next start.
+/// Extra objects whose names sort before the other networks and before `b`, so that those get new internal IDs at the next start.
 const RENUMBERING: &str = r#"
 [[network]]
 name = "aaa"
@@ -40,7 +40,7 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
     restart_with_idle_connections();
 }
 
-/// As in a container, the test's process has its own mount namespace, with which a new tmpfs would end.
+/// The test's process has its own mount namespace, as in a container. A tmpfs that heddle mounted there would vanish with the namespace.
 #[test]
 fn conntrack_is_pinned_where_a_tmpfs_would_not_outlive_the_process() {
     assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());

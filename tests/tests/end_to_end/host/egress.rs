@@ -14,7 +14,7 @@ fn egress_keeps_source_ports_and_carries_other_protocols_and_related_flows() {
             egress.by(Tcp).source_port(700).reaches("outside", AddressAndPort(HOST)),
             egress.by(Udp).source_port(5060).reaches("outside", AddressAndPort(HOST)),
             probe("a", OUTSIDE, 0).by(Raw).reaches("outside", Address(HOST)),
-            // Without the helper, the reply belongs to no connection.
+            // Without conntrack's TFTP helper, the reply belongs to no connection.
             tftp.source_port(6901).is_blocked(),
         ]);
         setup.nft(TFTP_HELPER);
@@ -46,7 +46,7 @@ fn underlay_masquerade_leaves_egress_to_the_kernel_and_warns() {
     let mut setup = HostSetup::start(Plan::pair("").host(underlay));
     let log = setup.bed.switch().log_tail();
     assert_eq!(log.matches("underlay.masquerade no longer").count(), 1, "{log}");
-    // Direct egress replaced the first port, and took the replies to the second.
+    // Earlier releases' own SNAT rewrote the first of these source ports, and intercepted the replies to the second.
     let egress = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
     setup.check(&[700, 65_000].map(|port| egress.source_port(port)));
 }

@@ -79,7 +79,7 @@ fn packets_that_skip_nat_pass_within_a_foreign_bridge_but_not_between_two() {
         unmasqueraded,
     ]);
     assert!(!reaches(reply, &stranger, address(9, 2)));
-    // With `br_netfilter`, the bridged request gets the conntrack entry that the routed one finds.
+    // With `br_netfilter`, the bridged echo request creates a conntrack entry, which the routed request then matches.
     for next_hop in [address(8, 3), gateway(8)] {
         setup.run("sender", &format!("ip route replace default via {}", next_hop[0]));
         assert!(!reaches(request, &stranger, address(9, 2)), "via {}", next_hop[0]);

@@ -81,7 +81,7 @@ fn a_port_is_published_only_on_the_requested_addresses() {
         setup.check(&[
             external(HOST, 8004).over(V4),
             external(LOOPBACK, 8127).over(V4).is_blocked(),
-            // Nor does it reach the host's own server at that address.
+            // An external packet for the loopback address does not reach the host's own server either.
             external(LOOPBACK, PORT).over(V4).is_blocked(),
         ]);
     });

@@ -66,7 +66,7 @@ pub(super) fn compare_plan_with_bridges(plan: &dyn Fn() -> Plan, scenario: fn(&m
     assert_eq!(kernel, offloaded);
 }
 
-/// The networks of the diagram above.
+/// The networks and ports of the diagram in this module's documentation.
 pub(super) fn plan() -> Plan {
     plan_with("")
 }

@@ -42,7 +42,7 @@ pub(crate) trait Backend: Sized {
     /// Creates the device, and a port on it.
     fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>);
 
-    /// By default those of a veth, whose peer receives each frame, or else the sender counts it as dropped.
+    /// The kernel's counters of the device. The default is for a veth: either its peer receives a frame, or the sender counts a drop.
     fn kernel_counters(&self) -> KernelCounters {
         let [switch_end, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(counters);
         let (accepted, queued) = (switch_end.tx_packets, switch_end.rx_packets);

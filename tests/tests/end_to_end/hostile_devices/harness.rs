@@ -14,7 +14,7 @@ use zerocopy::IntoBytes;
 use super::backends::{Backend, KernelCounters};
 use super::wire_end::packet_socket;
 
-/// The port whose addresses most generated frames have as their source.
+/// The switch port under test. Most generated frames have its endpoint's addresses as their source.
 pub(crate) const PORT: PortId = PortId(0);
 
 /// How long the kernel may take to deliver the injected frames.

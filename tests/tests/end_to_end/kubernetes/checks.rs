@@ -11,10 +11,10 @@ use super::nodes::{converge, lan_address};
 use super::workload::Pod::{Client, Far, HostNetwork, Leaving, Near, Probed};
 use super::workload::{EXTERNAL, HOST_PORT, NODE_PORTS, PORTS, Pod, SECOND_PORT, Workload};
 
-/// So many connections miss one of two backends once in 2^31 times.
+/// The probability that this many connections all go to the same one of two backends is 2^-31.
 const SAMPLES: usize = 32;
 
-/// Checks everything that changes no object.
+/// Runs all connectivity checks that do not modify a Kubernetes object.
 pub(super) fn check_paths(workload: &Workload) {
     for &family in workload.nodes.settings.families {
         pods_and_nodes(workload, family);
@@ -171,7 +171,7 @@ pub(super) fn check_upgrades(workload: &Workload) {
     loads.into_iter().for_each(|load| assert!(!load.stop().is_empty()));
 }
 
-/// The greeting of a new connection. A failure names the server and the check.
+/// Connects by TCP, and returns the server's number and the client address that it sees. A failure names the server and the check.
 #[track_caller]
 fn tcp_greeting(client: &impl Namespace, server: (IpAddr, u16)) -> Greeting {
     match connect(client, server) {
@@ -180,7 +180,7 @@ fn tcp_greeting(client: &impl Namespace, server: (IpAddr, u16)) -> Greeting {
     }
 }
 
-/// The greeting, which is the same over TCP and UDP.
+/// The server's number and the client address that it sees, which must be the same over TCP and UDP.
 #[track_caller]
 fn greeting(client: &impl Namespace, server: (IpAddr, u16)) -> Greeting {
     let greeting = tcp_greeting(client, server);

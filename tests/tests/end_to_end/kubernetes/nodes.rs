@@ -25,7 +25,7 @@ const CREATE_CERTIFICATE: &str = "openssl req -x509 -newkey ec -pkeyopt ec_param
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PodNetwork {
-    /// The expected value.
+    /// A Linux bridge with kernel VXLAN: the reference, whose behaviour heddle has to match.
     Kernel,
     Cleartext,
     Encrypted,
@@ -154,7 +154,7 @@ impl Nodes {
         let (ranges, mode) = (ranges.join(" "), self.settings.proxy_mode);
         self.cgroup.mount(&machine);
         machine.spawn("node", &format!("in-cgroup /etc/kubernetes/node.sh {ranges} {mode}"));
-        // From then on, /opt is the node's own.
+        // Once these files exist, the node has mounted its private /opt.
         machine.retry("test -e /etc/kubernetes/containerd.toml -a -e /tmp/.kube/config");
         self.machines.push(machine);
         self.namespaces.push(namespace);

@@ -43,7 +43,7 @@ fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
     second.run(&encrypted);
     second.retry(&format!("test -e {CNI_CONFIG}"));
 
-    // The API server of a node without pods has to reach those of the others.
+    // A node without pods must reach the pods of other nodes, because the API server may run on it.
     first.retry(&format!("busybox ping -c 1 -W 1 {}", second.run(ADD_POD)));
 
     second.run("heddle cluster leave");

@@ -10,7 +10,7 @@ use tests::prelude::*;
 
 use super::nodes::{NAMES, Nodes, converge};
 
-/// The ports of every pod. The second greets with the pod's number plus [`SECOND_PORT`].
+/// The ports of every pod. The server on the second port identifies itself by the pod's number plus [`SECOND_PORT_ID_OFFSET`].
 pub(super) const PORTS: [u16; 2] = [8080, 9090];
 pub(super) const SECOND_PORT: usize = 100;
 pub(super) const HOST_PORT: u16 = 7000;
@@ -19,15 +19,15 @@ pub(super) const NODE_PORTS: [u16; 3] = [30_080, 30_081, 30_082];
 /// The addresses of the load balancer of the service `local`.
 pub(super) const EXTERNAL: [&str; 2] = ["198.51.100.1", "2001:db8:100::1"];
 
-/// A pod. Its number is in its server's greeting.
+/// A test pod. Its echo server identifies itself by the number of the variant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Pod {
     Client,
     Near,
-    /// On the first node too, and never ready.
+    /// A pod on the first node whose readiness probe never succeeds.
     Unready,
     Far,
-    /// Ready once the kubelet has reached it.
+    /// A pod that becomes ready once the kubelet's probe has reached it.
     Probed,
     HostNetwork,
     /// Runs for ten minutes after its deletion.
@@ -191,7 +191,7 @@ impl Workload {
         self.cluster_ips[service][family as usize]
     }
 
-    /// Points a service at the pods of another one, and waits until kube-proxy has applied that.
+    /// Changes a service's selector to match `pod`, and waits until kube-proxy has applied the change.
     pub(super) fn select(&mut self, name: &str, pod: Pod) {
         self.nodes.apply(&[service(name, pod.services()[0], json!({}))]);
         let families = self.nodes.settings.families;

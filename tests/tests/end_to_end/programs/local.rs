@@ -1,4 +1,4 @@
-//! The topology of the paths with one host.
+//! The single-host topology of the tests with real programs.
 //!
 //! ```text
 //! client ───┐

@@ -1,4 +1,4 @@
-//! Debian's servers and clients on every path, with the kernel as the expected value.
+//! Runs real servers and clients from Debian over every network path, and expects the same results with heddle as with the kernel.
 //!
 //! A case is a program with a workload. It runs on a Linux bridge with nftables, on heddle with default
 //! settings, and on heddle with offload off. The outcomes must be equal. While connection pools idle,

@@ -119,7 +119,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // `wait` closes the input first.
+        // `wait` first closes the child's standard input, which makes it exit.
         let _ = self.init.wait();
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct Spec {
     pub(super) request: &'static str,
     /// The client for a single request, if that is not `session`.
     pub(super) one_shot: Option<&'static str>,
-    /// Uploads the file `payload` and prints its download, on one connection. `session` is a function.
+    /// A script that uploads the file `payload` and prints its download, on one connection. It can call `session` as a shell function.
     pub(super) bulk: Option<&'static str>,
     /// A part of the first message, if the server speaks first.
     pub(super) greeting: Option<&'static str>,

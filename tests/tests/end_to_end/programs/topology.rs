@@ -18,7 +18,7 @@ pub(super) enum Path {
     PublishedFromLan,
     Egress,
     Overlay,
-    /// Its reference is VXLAN in clear: programs cannot see the difference, and not every kernel has ESP.
+    /// An encrypted overlay. It is compared with unencrypted kernel VXLAN: programs cannot see the difference, and not every kernel has ESP.
     EncryptedOverlay,
 }
 
@@ -43,7 +43,7 @@ enum Hosts {
     Overlay(Box<Testbed<Overlay>>),
 }
 
-/// The ends of a path. It does not borrow the topology, so heddle can restart under a workload.
+/// The client and the servers of a network path. They do not borrow the topology, so heddle can restart under a workload.
 pub(super) struct Route {
     pub(super) client: Netns,
     pub(super) destination: IpAddr,

@@ -98,7 +98,7 @@ impl Pool {
     pub(super) fn resume(self) -> Vec<Exchange> {
         concurrently(self.sessions, |result| {
             let (mut session, first_reply) = result?;
-            // The first request installs the flows again, and the second uses them.
+            // The first request offloads the connection's flows again, and the second uses the offloaded path.
             for _ in 0..2 {
                 let reply = session.request(self.request)?;
                 if reply != first_reply {

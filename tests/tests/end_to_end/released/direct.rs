@@ -28,7 +28,7 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
     let [inside, outside] = [bed.container(0), bed.host(1)].map(Namespace::reopen);
     let [host, server] = [0, 1].map(|host| bed.host_address(host));
     if !is_routed {
-        // A more specific route of the host takes the subnet's away, so heddle's own SNAT is needed.
+        // A more specific host route overrides the route to the subnet, so heddle has to use its own SNAT.
         let subnet = if family == Family::V4 { "10.200.1.252/30" } else { "fd00:200:1::ff00/120" };
         bed.host(0).exec(&format!("ip route add {subnet} dev {DEVICE}"));
     }
@@ -58,7 +58,7 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
         }
     }
     for (from, to) in [(1, 0), (0, 1)] {
-        // The XDP program takes the ports of direct egress until the old process has exited.
+        // The XDP program redirects the old release's SNAT ports until the old process has exited.
         eventually("a datagram", || {
             datagrams[from].send(b"!").unwrap();
             datagrams[to].recv(&mut [0]).ok()

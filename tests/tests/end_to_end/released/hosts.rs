@@ -71,7 +71,7 @@ pub(crate) struct HostPair {
     pub(crate) client: Container,
     hosts: [Container; 2],
     bed: Testbed<()>,
-    /// Selects the objects that the hosts create.
+    /// The release, which determines the objects that the hosts create.
     release: Release,
     _namespace_lock: fs::File,
 }

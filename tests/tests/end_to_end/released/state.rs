@@ -66,7 +66,7 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
         host.stop();
         take_snapshot(&pair).ok_or_else(|| "there is none".to_owned())
     });
-    // These depend on the last request of each host, and on what is in quarantine.
+    // These keys are ignored, because they depend on each host's last request and on the addresses in quarantine.
     let is_lasting = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
     let [released, current] = [released, current].map(|snapshot| {
         let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_lasting);

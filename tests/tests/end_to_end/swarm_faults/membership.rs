@@ -75,7 +75,7 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     let hosts = HOSTS.map(|host| scenario.swarm.host(host));
     hosts.iter().for_each(|host| _ = host.run(&block(7950)));
     hosts[0].retry("heddle cluster status | grep -c dead | grep 2");
-    // This fails after 20 s, which is several times the delay of a recovery.
+    // The key rotation fails after 20 s, which is several times as long as a wrongful automatic recovery would take to start.
     hosts[0].run("! heddle cluster rotate-keys && docker node ls");
     for host in hosts {
         assert_eq!(host.run(recoveries), "0");
@@ -90,7 +90,7 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     let started = Instant::now();
     surviving_manager.retry("heddle cluster status --json | grep -c '\"decides\": true' | grep 1");
     println!("figure: the cluster follows --force-new-cluster after {:.1?}", started.elapsed());
-    // At times, Engine 28 refuses all swarm networks after that command, until it is restarted.
+    // After `--force-new-cluster`, Docker Engine 28 sometimes refuses all swarm networks until it is restarted.
     surviving_manager.signal("dockerd", "TERM");
     surviving_manager.start_docker();
     scenario.wait_for_service(&[0]);

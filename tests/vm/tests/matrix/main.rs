@@ -1,4 +1,4 @@
-//! Which case runs on which kernel and hardware. `tests/vm/run` runs these tests.
+//! The test matrix, which assigns the cases to kernels and emulated hardware. `tests/vm/run` runs these tests.
 
 #![forbid(unsafe_code)]
 

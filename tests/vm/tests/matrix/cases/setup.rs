@@ -11,7 +11,7 @@ const VXLAN_PORT: u16 = 4790;
 const CLOSE_PUBLISHED_PORT: &str = "nft 'table inet own { chain closed { \
     type filter hook forward priority 0; meta l4proto tcp ct original proto-dst 8080 drop; }; }'";
 
-/// An overlay that only gives the underlay flows to offload.
+/// An unencrypted overlay network, whose only purpose is to create underlay flows that can be offloaded.
 const CLEAR_OVERLAY: &str = r#"
     [[network]]
     name = "clear"
@@ -47,7 +47,7 @@ pub(crate) fn after_setup(guest: &Guest) {
     heddle.stop();
 }
 
-/// ESP takes zero-copy AF_XDP on the card on which clear VXLAN is offloaded.
+/// An encrypted overlay uses zero-copy AF_XDP on the same NIC on which unencrypted VXLAN is offloaded to the kernel.
 pub(crate) fn encrypted_after_setup(guest: &Guest) {
     let lan =
         Lan { vxlan_port: VXLAN_PORT, encrypted: true, ..Lan::with_peer_in_guest(guest) }.up();

@@ -18,13 +18,13 @@ pub(crate) enum Kernel {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Nic {
     Igb,
-    /// Two queues.
+    /// virtio-net with two queues.
     Virtio,
     /// With `iommu_platform=on` the driver uses the DMA API, which zero-copy needs.
     VirtioIommu,
     /// With `ctrl_guest_offloads=off` the guest can't turn receive offloads off.
     VirtioFixedOffloads,
-    /// The same without TSO: only unfinished checksums can't be turned off, so XDP runs in skb mode.
+    /// Like `VirtioFixedOffloads`, without TSO. Only partial checksums cannot be turned off, so XDP runs in skb mode.
     VirtioFixedChecksums,
     /// Four queues. The driver enables one per CPU, and the others when XDP is attached.
     VirtioSpareQueues,

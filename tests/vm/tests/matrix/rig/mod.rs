@@ -30,7 +30,7 @@ pub(crate) use machine::{Cpus, Kernel, Machine, Nic};
 pub(crate) use session::Session;
 pub(crate) use shell::HANDSHAKES;
 
-/// Runs `case` in a guest of `machine`: that of the previous test if it was the same and passed.
+/// Runs `case` in a guest of type `machine`. The previous test's guest is reused if it has the same type and that test passed.
 pub(crate) fn run(name: &str, machine: Machine, case: fn(&Guest)) {
     static PREVIOUS: Mutex<Option<Guest>> = Mutex::new(None);
     let mut previous = PREVIOUS.lock().unwrap_or_else(PoisonError::into_inner);

@@ -19,7 +19,7 @@ pub(crate) enum Shell<'a> {
     Wire(&'a Guest),
 }
 
-/// The SYNs and SYN-ACKs of [`Shell::check_tcp`]. Workers see those of connections that conntrack has to know.
+/// The number of SYNs and SYN-ACKs in [`Shell::check_tcp`]. They take the slow path if conntrack has to track their connections.
 pub(crate) const HANDSHAKES: u64 = 2 * (FLOWS as u64 + 1);
 
 impl Shell<'_> {
