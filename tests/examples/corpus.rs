@@ -6,7 +6,7 @@ use std::path::Path;
 
 use tests::hostile::Generator;
 
-/// The number of frame scripts. Each has one to seven frames.
+/// The number of seed inputs for the fuzz target `frame`. Each has one to seven frames.
 const SCRIPTS: usize = 24;
 
 /// Longer frames are left out, so that inputs stay small.
@@ -75,7 +75,7 @@ fn frames(directory: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Writes each part alone, and with the four parts that follow it.
+/// Writes each configuration fragment as a seed input: alone, and joined with the four fragments that follow it.
 fn configurations(directory: &Path) -> std::io::Result<()> {
     fs::create_dir_all(directory)?;
     for first in 0..PARTS.len() {

@@ -111,17 +111,17 @@ impl Client {
         serde_json::from_value(self.show(topic)).unwrap()
     }
 
-    /// The rows of a topic's table.
+    /// The rows of the table that `heddle show TOPIC` prints.
     pub fn rows(&self, topic: &str) -> Vec<Value> {
         serde_json::from_value(self.show(topic)[topic].take()).unwrap()
     }
 
-    /// The first row of a topic's table that has this value in a column.
+    /// The first row of `heddle show TOPIC` that has this value in a column.
     pub fn row(&self, topic: &str, column: &str, value: &str) -> Option<Value> {
         self.rows(topic).into_iter().find(|row| row[column] == value)
     }
 
-    /// The sum of a column of a topic's table.
+    /// The sum of a column of `heddle show TOPIC`.
     pub fn total(&self, topic: &str, column: &str) -> u64 {
         self.rows(topic).iter().filter_map(|row| row[column].as_u64()).sum()
     }
@@ -180,7 +180,7 @@ impl Client {
         wait_until(&format!("{flag} becomes {value}"), is_set);
     }
 
-    /// Waits until a topic's JSON contains a text.
+    /// Waits until the output of `heddle show TOPIC --json` contains a text.
     #[track_caller]
     pub fn wait_for_text(&self, topic: &str, text: &str) {
         wait_until(text, || self.show(topic).to_string().contains(text));

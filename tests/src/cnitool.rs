@@ -25,7 +25,7 @@ struct Attachment {
 }
 
 impl<'r> Cnitool<'r> {
-    /// A tool for a configuration list, without attachments.
+    /// Creates a runner for a CNI configuration list, with no containers attached.
     pub fn new(runtime: &'r Runtime, list: Value) -> Self {
         Self { runtime, list, attachments: HashMap::new() }
     }

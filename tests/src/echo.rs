@@ -10,7 +10,7 @@ use crate::{Namespace, TIMEOUT, eventually, serve_tcp, serve_udp, short_or_full}
 /// The number of the server, and the client's address as the server sees it.
 pub type Greeting = (usize, IpAddr);
 
-/// Serves TCP and UDP over both IP versions until the test ends. Over UDP it sends only the greeting.
+/// Serves TCP and UDP over both IP versions until the test ends. A UDP reply has only the server's number and the client's address.
 pub fn serve(namespace: &impl Namespace, port: u16, number: usize) {
     let (listener, socket) = (namespace.listen(("::", port)), namespace.bind_udp(("::", port)));
     let greeting = move |client: SocketAddr| format!("{number} {}\n", client.ip().to_canonical());
@@ -48,7 +48,8 @@ pub fn tcp_greeting(client: &impl Namespace, server: (impl Display, u16)) -> Gre
     read_greeting(&mut connect(client, server).unwrap())
 }
 
-/// The reply to one datagram, which must come from the address and port that it was sent to.
+/// Sends one datagram, and returns the server's number and the client address that it sees. The reply must come from the request's
+/// destination.
 pub fn udp_greeting(client: &impl Namespace, server: impl Into<SocketAddr>) -> Greeting {
     let (socket, mut reply) = (client.connect_udp(server.into(), TIMEOUT), [0; 67]);
     socket.send(b"?").unwrap();
@@ -76,7 +77,7 @@ pub fn send_verified(from: &TcpStream, mut to: &TcpStream, length: usize) {
     assert!(received == sent, "{to:?}");
 }
 
-/// Sends a short message after the greeting has been read, and verifies the echo.
+/// Sends a short message and verifies the echo. The server's first line must already have been read.
 pub fn round_trip(stream: &mut TcpStream) {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(b"still there?").unwrap();

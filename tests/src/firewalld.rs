@@ -47,7 +47,7 @@ impl Firewalld {
         firewalld
     }
 
-    /// A script that executes heddle with this firewalld's bus.
+    /// Writes a wrapper script that executes heddle with the address of this firewalld's D-Bus.
     pub fn heddle(&self) -> PathBuf {
         let (address, script) = (&self.bus_address, self.directory.path().join("heddle"));
         let commands = format!("{BUS_VARIABLE}='{address}' exec '{}' \"$@\"", heddle().display());

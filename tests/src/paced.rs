@@ -168,7 +168,7 @@ fn receive(server: &UdpSocket, progress: &Progress) -> Vec<u64> {
     loop {
         // Decided before the read, so that a delay of this thread cannot count as a loss.
         let timeout = if progress.in_flight() == 0 { REORDER_TIMEOUT } else { TIMEOUT };
-        let is_over = progress.has_stopped.load(SeqCst)
+        let has_timed_out = progress.has_stopped.load(SeqCst)
             && (received.len() as u64 == progress.sent.load(SeqCst)
                 || quiet_since.elapsed() > timeout);
         let mut number = [0; 8];
@@ -181,7 +181,7 @@ fn receive(server: &UdpSocket, progress: &Progress) -> Vec<u64> {
             }
             Ok(length) => panic!("a datagram of {length} bytes"),
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => panic!("{error}"),
-            Err(_) if is_over => return received,
+            Err(_) if has_timed_out => return received,
             Err(_) => {}
         }
     }

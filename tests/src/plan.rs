@@ -59,7 +59,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds.
+    /// All device types and I/O modes.
     pub const ALL: [Self; 5] =
         [Self::Tap, Self::VethPacket, Self::VethXdp, Self::DevicePacket, Self::DeviceXdp];
 
@@ -125,7 +125,7 @@ pub(crate) fn host_table(directory: &Path, own_netns: &str, memory: &str) -> Str
 }
 
 impl Plan {
-    /// An empty plan.
+    /// An empty host configuration, without networks or ports.
     pub fn new() -> Self {
         Self::default()
     }
@@ -189,7 +189,7 @@ impl Plan {
 
     /// Lets heddle's IPAM assign the address of the port that was added last.
     #[must_use]
-    pub fn automatic(mut self) -> Self {
+    pub fn with_ipam_address(mut self) -> Self {
         self.last_port().uses_ipam = true;
         self
     }
@@ -207,7 +207,7 @@ impl Plan {
 
     /// Sets the kind of all ports that were added so far.
     #[must_use]
-    pub fn all_of(mut self, kind: Kind) -> Self {
+    pub fn with_all_ports_as(mut self, kind: Kind) -> Self {
         let ports = self.networks.iter_mut().flat_map(|network| &mut network.ports);
         ports.for_each(|port| port.kind = kind);
         self

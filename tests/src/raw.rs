@@ -151,7 +151,7 @@ pub fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
     Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
 }
 
-/// The bytes that a packet builder writes.
+/// Runs a packet builder, and returns the bytes that it writes.
 pub fn build<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
     let mut frame = Vec::new();
     write(&mut frame).unwrap();

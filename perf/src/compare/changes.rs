@@ -22,16 +22,16 @@ const FRAME_RATE: f64 = 100_000.0;
 const RELOAD_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Endpoints that each change adds or removes. They are in-memory ports, to exclude the kernel's device setup.
-const ENDPOINTS: usize = 50;
+const ENDPOINTS_PER_CHANGE: usize = 50;
 
 /// The number of services in the large configuration, and the daemon's memory target for them in MiB.
 const SERVICES: u16 = 10_000;
 const SERVICES_TARGET_MIB: f64 = 100.0;
-const MEMORY: &str = "own memory";
+const MEMORY_QUANTITY: &str = "own memory";
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(format!(
-        "Blocked: frames lost while {ENDPOINTS} endpoints are added or removed every {} ms, \
+        "Blocked: frames lost while {ENDPOINTS_PER_CHANGE} endpoints are added or removed every {} ms, \
          divided by the rate of {FRAME_RATE} frames per second. Start: time from process start to the \
          first ping reply between two containers whose devices already exist.",
         RELOAD_INTERVAL.as_millis()
@@ -48,18 +48,18 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
     let [tester_core, _] = context.cores;
     let testbed = context.testbed("changes")?;
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
-    let mut running = heddle.start(&testbed, "")?;
+    let mut instance = heddle.start(&testbed, "")?;
     let mut tester = testbed.wire(64, SendBackend::AfXdp)?;
     let plan =
         Plan { rate: Some(FRAME_RATE), burst: 1, amount: Amount::Time(context.length.time * 5) };
     let extra_port = |number| network::memory_port(NETWORK.name, &format!("more-{number}"));
-    let extra_ports: String = (0..ENDPOINTS).map(extra_port).collect();
-    let configs = ["", &extra_ports].map(|ports| running.configuration.clone() + ports);
+    let extra_ports: String = (0..ENDPOINTS_PER_CHANGE).map(extra_port).collect();
+    let configs = ["", &extra_ports].map(|ports| instance.configuration.clone() + ports);
     let run = thread::scope(|scope| {
         let run = scope.spawn(|| on_core(tester_core, || tester.bench.run(&plan, context.cancel)));
         for text in configs.iter().cycle().take_while(|_| !run.is_finished()) {
-            running.switch.configure(text)?;
-            running.switch.reload()?;
+            instance.switch.configure(text)?;
+            instance.switch.reload()?;
             thread::sleep(RELOAD_INTERVAL);
         }
         Ok::<_, Error>(join(run)?)
@@ -70,7 +70,7 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
     let conditions = (run.lost() > 0).then_some(run.conditions);
     table.add("tables change", HEDDLE, Reading { conditions, ..reading });
     tester.close()?;
-    running.switch.stop()
+    instance.switch.stop()
 }
 
 /// Restarts heddle with existing devices, and measures the time to the first echo reply.
@@ -109,11 +109,11 @@ fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
     let (workload, seconds) = (format!("{SERVICES} services"), started.elapsed().as_secs_f64());
     table.add(&workload, HEDDLE, Reading::new("time until ready", "s", Better::Lower, seconds));
     table.add(&workload, HEDDLE, own_memory(&switch));
-    table.target(&workload, MEMORY, HEDDLE, SERVICES_TARGET_MIB);
+    table.target(&workload, MEMORY_QUANTITY, HEDDLE, SERVICES_TARGET_MIB);
     switch.stop()
 }
 
 fn own_memory(switch: &Switch) -> Reading {
     let memory = process::own_memory(switch.pid()).unwrap_or(0) as f64 / f64::from(1 << 20);
-    Reading::new(MEMORY, "MiB", Better::Lower, memory)
+    Reading::new(MEMORY_QUANTITY, "MiB", Better::Lower, memory)
 }

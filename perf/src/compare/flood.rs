@@ -32,16 +32,16 @@ const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }\n";
 const SAMPLES: usize = 49;
 /// The uncertainty of one round's median, in percentage points. Rounds are added while the median is not clearly below
 /// the bound.
-const UNCERTAINTY: f64 = 8.0;
+const UNCERTAINTY_PERCENT: f64 = 8.0;
 const MAX_ROUNDS: u8 = 10;
 const SAMPLE_TIME: Duration = Duration::from_millis(300);
 const LOSS_QUANTITY: &str = "throughput lost";
 /// The flooding container's index in the network, after the testbed's two.
 const FLOODER_INDEX: u8 = 2;
 
-/// Frames that are sent in a loop.
+/// Ethernet frames that the flooding container sends repeatedly.
 type Frames = Vec<Vec<u8>>;
-type HostAddresses = (MacAddr, Ipv4Addr);
+type MacAndIp = (MacAddr, Ipv4Addr);
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
@@ -52,12 +52,12 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         let testbed = context.testbed("flood")?;
         let attacker = context.lab.container(&format!("{}-3", testbed.name))?;
         let port = network::port(&NETWORK, Kind::Tap, FLOODER_INDEX, &attacker) + limits;
-        let running = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed, &port)?;
+        let instance = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed, &port)?;
         context.lab.wait_until_running(DEVICE, [&attacker])?;
-        for (flood, frames) in floods(context, &testbed, &attacker)? {
+        for (flood, frames) in flood_frames(context, &testbed, &attacker)? {
             let workload = format!("{flood}, {label}");
             context.show_progress(&workload);
-            let sample = || loss(context, &testbed, &attacker, &frames);
+            let sample = || throughput_loss(context, &testbed, &attacker, &frames);
             let losses = if limits.is_empty() || context.options.quick {
                 (0..context.length.repeats).map(|_| sample()).collect()
             } else {
@@ -70,7 +70,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 table.target(&workload, LOSS_QUANTITY, HEDDLE, MAX_LOSS_PERCENT);
             }
         }
-        running.switch.stop()?;
+        instance.switch.stop()?;
     }
     Ok(())
 }
@@ -82,7 +82,7 @@ fn sample_until_significant(sample: impl Fn() -> Result<f64, Error>) -> Result<V
         for _ in 0..SAMPLES {
             losses.push(sample()?);
         }
-        let margin = UNCERTAINTY / f64::from(round).sqrt();
+        let margin = UNCERTAINTY_PERCENT / f64::from(round).sqrt();
         let spread = Spread::of(losses.iter().copied());
         if spread.is_some_and(|spread| spread.median + margin < MAX_LOSS_PERCENT) {
             break;
@@ -92,7 +92,7 @@ fn sample_until_significant(sample: impl Fn() -> Result<f64, Error>) -> Result<V
 }
 
 /// Measures the throughput loss once, in percent.
-fn loss(
+fn throughput_loss(
     context: &Comparison<'_>,
     testbed: &Testbed<'_>,
     attacker: &Container,
@@ -115,7 +115,7 @@ fn loss(
     Ok(100.0 * (1.0 - throughput(DEVICE)? / baseline))
 }
 
-fn floods(
+fn flood_frames(
     context: &Comparison<'_>,
     testbed: &Testbed<'_>,
     attacker: &Container,
@@ -125,7 +125,7 @@ fn floods(
     let gateway = resolve(context, attacker, NETWORK.gateways()[0])?;
     let broadcast = (MacAddr::BROADCAST, Ipv4Addr::BROADCAST);
     let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
-    let datagram = |from: HostAddresses, to: HostAddresses, port, payload: &[u8]| {
+    let datagram = |from: MacAndIp, to: MacAndIp, port, payload: &[u8]| {
         udp_frame([from.0, to.0], &[], [(from.1, 4000).into(), (to.1, port).into()], payload)
     };
     let small_datagram = |source, destination| datagram(source, destination, 9, &[0; 18]);
@@ -143,7 +143,7 @@ fn resolve(
     context: &Comparison<'_>,
     container: &Container,
     address: IpAddr,
-) -> Result<HostAddresses, Error> {
+) -> Result<MacAndIp, Error> {
     let timeout = netlink::TIMEOUT;
     container.reach(address, timeout, context.cancel)?;
     let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());

@@ -29,7 +29,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
          disabled. CPU seconds cover both hosts.",
     );
     let (heddle, veth, no_offload) = (HostKind::Heddle, Variant::Default, Variant::OffloadOff);
-    let subjects = [
+    let systems = [
         (HEDDLE, (heddle, veth), None),
         (no_offload.name(), (heddle, no_offload), None),
         (Variant::Taps.name(), (heddle, Variant::Taps), None),
@@ -37,7 +37,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         (HEDDLE_ENCRYPTED, (heddle, veth), Some(Encryption::Agreed)),
     ];
     let mut topologies = Vec::new();
-    for (subject, kind, encryption) in subjects {
+    for (subject, kind, encryption) in systems {
         if context.includes(subject, KERNEL) {
             topologies.push((subject, start(context, Underlay::default(), kind, encryption)?));
         }
@@ -84,14 +84,17 @@ fn start(
     Topology::start(context.lab, &context.options.heddle, plan)
 }
 
-pub(super) fn encrypted(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_esp(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
         "The veth between the hosts has no offloads, so software segmentation slows all subjects.",
     );
     measure_encrypted(context, table, Underlay::default(), [0.9, 2.0])
 }
 
-pub(super) fn encrypted_tso(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_esp_tso(
+    context: &Comparison<'_>,
+    table: &mut Table<'_>,
+) -> Result<(), Error> {
     table.note(
         "The veth between the hosts segments and checksums for free, as a server's card does.",
     );
@@ -114,12 +117,12 @@ fn measure_encrypted(
     let kernel = start(context, underlay, (HostKind::Kernel, Variant::Default), None)?;
     let tunnel = Tunnel::start(context.lab, &context.name("wireguard"), underlay);
     let tunnel = table.available(wireguard::PROGRAM, tunnel)?;
-    let mut subjects =
+    let mut systems =
         vec![(HEDDLE, heddle.pair(0, 1, Family::V4)), (KERNEL, kernel.pair(0, 1, Family::V4))];
-    subjects.extend(tunnel.as_ref().map(|tunnel| (wireguard::PROGRAM, tunnel.pair())));
+    systems.extend(tunnel.as_ref().map(|tunnel| (wireguard::PROGRAM, tunnel.pair())));
     for workload in IPV4_WORKLOADS {
-        for index in context.interleaved(subjects.len()) {
-            let (name, pair) = &subjects[index];
+        for index in context.interleaved(systems.len()) {
+            let (name, pair) = &systems[index];
             workload.measure(pair, &[], name, table, context)?;
         }
     }

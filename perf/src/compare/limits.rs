@@ -12,7 +12,7 @@ use crate::lab::network::Kind;
 use crate::lab::peers::{Heddle, Testbed};
 use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 
-/// The kind of the limited port, and its egress and ingress limits in Mbit/s.
+/// The test cases: the kind of the rate-limited port, and its egress and ingress limits in Mbit/s.
 const CASES: [(Kind, Option<[u32; 2]>); 5] = [
     (Kind::Tap, Some([100, 50])),
     (Kind::VethByPacketSockets, Some([100, 50])),
@@ -24,7 +24,7 @@ const CASES: [(Kind, Option<[u32; 2]>); 5] = [
 /// The fraction of a limit that TCP's payload has to reach. Headers take about 5 %.
 const MINIMUM_FRACTION: f64 = 0.75;
 /// The rate that a port without limits has to reach, in Mbit/s: twice the highest limit.
-const MINIMUM_UNLIMITED: f64 = 400.0;
+const MIN_UNLIMITED_MBPS: f64 = 400.0;
 
 const DURATION: Duration = Duration::from_secs(3);
 
@@ -38,7 +38,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 "limits.egress.rate = \"{egress}Mbps\"\nlimits.ingress.rate = \"{ingress}Mbps\"\n"
             )
         });
-        let running = Heddle { kind, pinned: false }.start(&testbed, &limit_keys)?;
+        let instance = Heddle { kind, pinned: false }.start(&testbed, &limit_keys)?;
         let directions = [("egress", Direction::ServerSends), ("ingress", Direction::ClientSends)];
         for (index, (name, direction)) in directions.into_iter().enumerate() {
             let limit = limits.map(|limits| f64::from(limits[index]));
@@ -50,10 +50,10 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 let reading = Reading::new(THROUGHPUT, "Mbit/s", Better::Higher, rate);
                 table.add(&workload, HEDDLE, reading);
             }
-            let target = limit.map_or(MINIMUM_UNLIMITED, |limit| limit * MINIMUM_FRACTION);
+            let target = limit.map_or(MIN_UNLIMITED_MBPS, |limit| limit * MINIMUM_FRACTION);
             table.target(&workload, THROUGHPUT, HEDDLE, target);
         }
-        running.switch.stop()?;
+        instance.switch.stop()?;
     }
     Ok(())
 }

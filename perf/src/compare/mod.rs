@@ -71,13 +71,13 @@ type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 const TABLES: [(&str, &str, Measure); 13] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
-    ("services", "TCP through a virtual IP", tcp::services),
-    ("published", "TCP through a published port", tcp::published),
-    ("egress", "TCP from a container to the outside", tcp::egress),
-    ("parent", "TCP and UDP from a container to the LAN", tcp::parent),
+    ("services", "TCP through a virtual IP", tcp::measure_vip),
+    ("published", "TCP through a published port", tcp::measure_dnat),
+    ("egress", "TCP from a container to the outside", tcp::measure_egress),
+    ("parent", "TCP and UDP from a container to the LAN", tcp::measure_lan),
     ("hosts", "TCP and UDP by the kernel, across hosts", hosts::measure),
-    ("encrypted", "TCP and UDP over an encrypted overlay", hosts::encrypted),
-    ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", hosts::encrypted_tso),
+    ("encrypted", "TCP and UDP over an encrypted overlay", hosts::measure_esp),
+    ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", hosts::measure_esp_tso),
     ("pods", "Kubernetes pods beside kube-proxy's rules", pods::measure),
     ("apps", "nginx and Redis behind three replicas, against the kernel", apps::measure),
     ("changes", "changes, starts and memory", changes::measure),
@@ -194,9 +194,9 @@ const PAIRED_DURATION: Duration = Duration::from_millis(50);
 /// How long idle CPU is measured. It begins right after the traffic, so it includes any polling that follows.
 const IDLE_WINDOW: Duration = Duration::from_secs(1);
 
-/// The number and duration of measurements.
+/// The number of repeats and the duration of each measurement in a benchmark run.
 #[derive(Clone, Copy, Debug)]
-struct RunLength {
+struct MeasurementBudget {
     repeats: usize,
     /// The maximum number of attempts at an undisturbed repeat.
     attempts: usize,
@@ -210,7 +210,7 @@ struct RunLength {
     width: f64,
 }
 
-impl RunLength {
+impl MeasurementBudget {
     const FULL: Self = Self {
         repeats: 5,
         attempts: 3,
@@ -257,10 +257,10 @@ impl RunLength {
 struct Comparison<'a> {
     lab: &'a Lab,
     options: &'a Options,
-    length: RunLength,
+    length: MeasurementBudget,
     selection: Selection,
     cancel: &'a Cancel,
-    /// The cores of the tester and of the system under test; the same on a single-core machine.
+    /// The cores of the packet generator and of the system under test; the same on a single-core machine.
     cores: [usize; 2],
     bar: ProgressBar,
     /// The number of testbeds created so far.
@@ -272,7 +272,7 @@ impl<'a> Comparison<'a> {
         Ok(Self {
             lab,
             options,
-            length: if options.quick { RunLength::QUICK } else { RunLength::FULL },
+            length: if options.quick { MeasurementBudget::QUICK } else { MeasurementBudget::FULL },
             selection: Selection::default(),
             cancel: lab.cancel(),
             cores: measure::default_cores()?,
@@ -310,7 +310,6 @@ impl<'a> Comparison<'a> {
         Ok(Reading::new("idle CPU", "% of a core", Better::Lower, highest))
     }
 
-    /// Returns a unique testbed name.
     fn name(&self, kind: &str) -> String {
         format!("{kind}-{}", self.testbeds.fetch_add(1, Ordering::Relaxed))
     }
@@ -319,7 +318,6 @@ impl<'a> Comparison<'a> {
         self.bar.set_message(activity.to_owned());
     }
 
-    /// Creates two unconnected containers.
     fn testbed(&self, kind: &str) -> Result<Testbed<'_>, Error> {
         Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])
     }

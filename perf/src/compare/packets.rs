@@ -37,14 +37,14 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
          which runs on the tester's core. Latency is measured from a frame's scheduled send time."
     ));
     for (workload, size) in SIZES.into_iter().take(context.length.sizes) {
-        let mut subjects = Vec::new();
+        let mut systems = Vec::new();
         for system in SYSTEMS {
             let subject = SystemUnderTest::new(context, system, size);
-            subjects.extend(table.available(system.name(), subject)?);
+            systems.extend(table.available(system.name(), subject)?);
         }
         on_core(tester, || {
             for _ in 0..context.length.repeats {
-                for subject in &mut subjects {
+                for subject in &mut systems {
                     context.show_progress(&format!("{workload}: {}", subject.name));
                     for (workload, reading) in subject.measure_with_retries(context, workload)? {
                         table.add(&workload, subject.name, reading);
@@ -53,7 +53,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             }
             Ok::<_, Error>(())
         })??;
-        subjects.into_iter().try_for_each(|subject| subject.tester.close())?;
+        systems.into_iter().try_for_each(|subject| subject.tester.close())?;
         table.target(workload, ZERO_LOSS, BareForwarder.name(), 0.95);
     }
     Ok(())
@@ -62,7 +62,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 const ZERO_LOSS: &str = "zero-loss rate";
 const PARTIAL_LOSS: &str = "0.5 %-loss rate";
 
-/// A switch between two containers, with a tester attached to their devices.
+/// A switch between two containers, with the packet generator attached to their devices.
 struct SystemUnderTest<'a> {
     name: &'static str,
     connection: Box<dyn Connection>,
@@ -119,7 +119,7 @@ impl<'a> SystemUnderTest<'a> {
     }
 }
 
-/// The readings of one repeat, each with its workload.
+/// The measured values of one repeat, each with the name of its workload.
 type Readings = Vec<(String, Reading)>;
 
 /// The zero-loss and 0.5 %-loss rates in frames per second; zero if even the minimum load loses more.

@@ -3,7 +3,7 @@
 use crate::document::{Better, Conditions, Cost, Document, Figure, Key, Note, Point, Unavailable};
 use crate::lab::Error;
 
-/// One repeat of a figure.
+/// One measured value of a benchmark, from a single repeat.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Reading {
     pub(super) quantity: &'static str,
@@ -33,7 +33,6 @@ impl Reading {
     }
 }
 
-/// A table of the report.
 pub(super) struct Table<'a> {
     name: &'static str,
     document: &'a mut Document,

@@ -19,7 +19,7 @@ use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 
 pub(super) const SOURCE_ROUTE: &str = "heddle, source route";
-const TAPS: Driver = Driver::Heddle(Variant::Taps);
+const HEDDLE_WITH_TAPS: Driver = Driver::Heddle(Variant::Taps);
 const NFTABLES: &str = "Linux bridge, nftables";
 
 pub(super) const ONE_STREAM: SocketWorkload = SocketWorkload::Bulk { streams: 1, v6: false };
@@ -51,7 +51,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 }
 
 /// Measures traffic to a virtual IP.
-pub(super) fn services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     const AFFINITY: &str = "affinity = \"client_ip\"\n";
     table.note("The virtual IP has three backends.");
     let systems: [&dyn Subject; 5] = [
@@ -67,29 +67,29 @@ pub(super) fn services(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
 }
 
 /// Measures traffic to a published port.
-pub(super) fn published(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_dnat(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     const CNI: Driver = Driver::Heddle(Variant::Default);
     let systems: [&dyn Subject; 4] = [
         &Setup(HEDDLE, |bed| host_nat::connect(bed, Driver::Handover, Published)),
         &Setup(SOURCE_ROUTE, |bed| host_nat::connect(bed, CNI, Published)),
-        &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, TAPS, Published)),
+        &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, HEDDLE_WITH_TAPS, Published)),
         &Setup(NFTABLES, |bed| host_nat::connect(bed, Driver::Bridge, Published)),
     ];
     run_host_nat(context, table, &systems)
 }
 
 /// Measures traffic from a container to a server outside its host.
-pub(super) fn egress(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_egress(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let systems: [&dyn Subject; 3] = [
         &Setup(HEDDLE, |bed| host_nat::connect(bed, Driver::Heddle(Variant::Default), Egress)),
-        &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, TAPS, Egress)),
+        &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, HEDDLE_WITH_TAPS, Egress)),
         &Setup(NFTABLES, |bed| host_nat::connect(bed, Driver::Bridge, Egress)),
     ];
     run_host_nat(context, table, &systems)
 }
 
 /// Measures traffic from a container on a network with a parent to a machine on the LAN.
-pub(super) fn parent(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure_lan(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note("The parent is a veth with its default offloads. The container sends.");
     let systems: [&dyn Subject; 4] = [
         &Setup(HEDDLE, |bed| parent::heddle(bed, Variant::Default, "af_packet")),
@@ -135,17 +135,17 @@ fn run_interleaved(
     baseline: &str,
     workloads: &[SocketWorkload],
 ) -> Result<(), Error> {
-    let mut subjects = Vec::new();
+    let mut testbeds = Vec::new();
     for system in systems.iter().filter(|system| context.includes(system.name(), baseline)) {
         let setup = table.available(system.name(), context.connect(*system, "kernel"))?;
         if let Some((testbed, mut connection)) = setup {
             connection.rest(true)?;
-            subjects.push((system.name(), testbed, connection));
+            testbeds.push((system.name(), testbed, connection));
         }
     }
     for workload in workloads {
-        for index in context.interleaved(subjects.len()) {
-            let (name, testbed, connection) = &mut subjects[index];
+        for index in context.interleaved(testbeds.len()) {
+            let (name, testbed, connection) = &mut testbeds[index];
             connection.rest(false)?;
             let pair = testbed.pair(workload.is_v6());
             let pair = Pair { address: connection.address().unwrap_or(pair.address), ..pair };
@@ -153,7 +153,7 @@ fn run_interleaved(
             connection.rest(true)?;
         }
     }
-    let heddle = subjects.iter().find(|(name, ..)| *name == HEDDLE);
+    let heddle = testbeds.iter().find(|(name, ..)| *name == HEDDLE);
     if let Some(worker) = heddle.and_then(|(.., connection)| connection.worker())
         && workloads.contains(&SocketWorkload::RoundTrips)
     {

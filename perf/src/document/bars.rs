@@ -5,14 +5,14 @@ use maud::{Markup, html};
 use super::number::number;
 use super::{Better, Document, Figure, HEDDLE, group_by};
 
-/// The bars of one quantity, which share a scale.
-pub(super) struct Bars<'a> {
+/// A bar chart of one measured quantity, whose bars share a scale.
+pub(super) struct BarChart<'a> {
     first: &'a Figure,
     /// Figures by workload, in the document's order.
     workloads: Vec<Vec<&'a Figure>>,
 }
 
-impl<'a> Bars<'a> {
+impl<'a> BarChart<'a> {
     /// The bar charts of a table: throughput, and every figure with a baseline, target or reference.
     pub(super) fn of(document: &'a Document, table: &str) -> Vec<Self> {
         let figures = document.figures_of(table).filter(|figure| figure.key.at.is_none());
@@ -41,7 +41,7 @@ impl<'a> Bars<'a> {
                     @for figure in figures {
                         div class={ "bar " (class(&figure.key.subject)) } {
                             span.name { (figure.key.subject) }
-                            span.track { (fill(figure, figures, &percent)) }
+                            span.track { (draw_bar(figure, figures, &percent)) }
                             span.value { (figure.format_with(|values| number(values.median))) }
                         }
                     }
@@ -59,8 +59,8 @@ impl<'a> Bars<'a> {
 }
 
 fn needs_chart(figures: &[&Figure]) -> bool {
-    let has_mark = |figure: &&Figure| figure.target.is_some() || figure.reference.is_some();
-    figures.len() > 1 || figures[0].better == Some(Better::Higher) || figures.iter().any(has_mark)
+    let has_marker = |figure: &&Figure| figure.target.is_some() || figure.reference.is_some();
+    figures.len() > 1 || figures[0].better == Some(Better::Higher) || figures.iter().any(has_marker)
 }
 
 /// The values that must fit on the scale.
@@ -71,7 +71,11 @@ fn scale_values(figure: &Figure) -> impl Iterator<Item = f64> {
 }
 
 /// Renders one bar with its spread, and on heddle's bar the targets.
-fn fill(figure: &Figure, workload_figures: &[&Figure], percent: &impl Fn(f64) -> String) -> Markup {
+fn draw_bar(
+    figure: &Figure,
+    workload_figures: &[&Figure],
+    percent: &impl Fn(f64) -> String,
+) -> Markup {
     let values = figure.spread().filter(|_| figure.disturbed.is_none());
     let is_heddle = figure.key.subject == HEDDLE;
     let targets = workload_figures.iter().copied().filter(|_| is_heddle).filter_map(target);

@@ -14,20 +14,11 @@ use super::{Document, SCHEMA};
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
     #[error("{}: {source}", path.display())]
-    File {
-        path: PathBuf,
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     #[error("{}: not a report of `heddle perf`: {source}", path.display())]
-    Json {
-        path: PathBuf,
-        source: serde_json::Error,
-    },
+    Json { path: PathBuf, source: serde_json::Error },
     #[error("{}: unsupported report format `{found}`: expected `{SCHEMA}`", path.display())]
-    Schema {
-        path: PathBuf,
-        found: String,
-    },
+    Schema { path: PathBuf, found: String },
 }
 
 /// The field that all format versions have.

@@ -2,7 +2,7 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::bars::Bars;
+use super::bars::BarChart;
 use super::pair::{HEADINGS, Pair};
 use super::plot::{Line, Plot};
 use super::text::LEGEND;
@@ -18,7 +18,7 @@ impl Document {
     /// Renders the report as an HTML page.
     pub fn html(&self) -> String {
         let Self { command, origin, seconds, .. } = self;
-        let subjects = Subjects::of(self);
+        let systems = SystemNames::of(self);
         let page = html! {
             (DOCTYPE)
             html lang="en" {
@@ -32,7 +32,7 @@ impl Document {
                     h1 { "heddle " (command.join(" ")) }
                     p { (origin) "; took " (format!("{seconds:.0}")) " s." }
                     p { (LEGEND) " " (BARS_LEGEND) }
-                    @for table in self.tables() { (self.section(table, &subjects)) }
+                    @for table in self.tables() { (self.section(table, &systems)) }
                     (self.unavailable_list())
                 }
             }
@@ -40,13 +40,13 @@ impl Document {
         page.into_string()
     }
 
-    fn section(&self, table: &str, subjects: &Subjects<'_>) -> Markup {
+    fn section(&self, table: &str, systems: &SystemNames<'_>) -> Markup {
         html! {
             section {
                 h2 { (table) }
                 div.charts {
-                    @for bars in Bars::of(self, table) { (bars.draw(|subject| subjects.class(subject))) }
-                    @for curve in self.curves(table) { (draw(&curve, subjects)) }
+                    @for bars in BarChart::of(self, table) { (bars.draw(|subject| systems.class(subject))) }
+                    @for curve in self.curves(table) { (draw(&curve, systems)) }
                 }
                 (rows(&self.pairs(table)))
                 @for note in self.notes_of(table) { p.note { (note) } }
@@ -54,7 +54,7 @@ impl Document {
         }
     }
 
-    /// The figures of a table that lie on curves, by curve.
+    /// The figures of a table that are points of a plotted curve, grouped by curve.
     fn curves(&self, table: &str) -> Vec<Vec<&Figure>> {
         let figures = self.figures_of(table).filter(|figure| figure.key.at.is_some());
         group_by(figures, |Figure { key, unit, .. }| {
@@ -76,15 +76,15 @@ impl Document {
     }
 }
 
-fn draw(curve: &[&Figure], subjects: &Subjects<'_>) -> Markup {
+fn draw(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
     let [first, ..] = curve else { return html! {} };
     let line = |subject: &&'_ str| {
         let figures: Vec<&Figure> =
             curve.iter().filter(|figure| figure.key.subject == *subject).copied().collect();
         (!figures.is_empty())
-            .then(|| Line::of(figures[0].key.subject.as_str(), subjects.class(subject), &figures))
+            .then(|| Line::of(figures[0].key.subject.as_str(), systems.class(subject), &figures))
     };
-    let lines: Vec<Line<'_>> = subjects.0.iter().filter_map(line).collect();
+    let lines: Vec<Line<'_>> = systems.0.iter().filter_map(line).collect();
     let axis = first.key.at.as_ref().map_or("", |at| &at.axis);
     let plot = Plot { axis, unit: &first.unit, lines };
     html! {
@@ -99,9 +99,9 @@ fn draw(curve: &[&Figure], subjects: &Subjects<'_>) -> Markup {
 }
 
 /// The names of all systems under test in a report, heddle first. Each has one colour throughout the page.
-struct Subjects<'a>(Vec<&'a str>);
+struct SystemNames<'a>(Vec<&'a str>);
 
-impl<'a> Subjects<'a> {
+impl<'a> SystemNames<'a> {
     fn of(document: &'a Document) -> Self {
         let groups = group_by(&document.figures, |figure| &figure.key.subject);
         let baselines =
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn throughput_has_bars_and_latency_a_curve_per_subject() {
+    fn throughput_has_a_bar_and_latency_a_curve_per_system_under_test() {
         let page = document().html();
         assert_eq!(page.matches("class=\"fill\"").count(), 4);
         assert_eq!(page.matches("<svg").count(), 1);

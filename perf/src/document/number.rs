@@ -4,12 +4,12 @@ use crate::spread::Spread;
 
 /// Formats a value with at least three significant digits.
 pub(super) fn number(value: f64) -> String {
-    format!("{value:.*}", digits(value))
+    format!("{value:.*}", decimal_places(value))
 }
 
 /// Formats a spread with the precision of its median.
 pub(super) fn spread(spread: &Spread) -> String {
-    format!("{spread:.*}", digits(spread.median))
+    format!("{spread:.*}", decimal_places(spread.median))
 }
 
 /// A short label for an axis: `1k`, `2.5M`, `0.05`.
@@ -24,7 +24,7 @@ pub(super) fn label(value: f64) -> String {
     format!("{}{suffix}", (scaled * 1e6).round() / 1e6)
 }
 
-fn digits(value: f64) -> usize {
+fn decimal_places(value: f64) -> usize {
     match value.abs() {
         0.0 | 100.0.. => 0,
         10.0.. => 1,

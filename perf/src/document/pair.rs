@@ -55,13 +55,13 @@ impl<'a> Pair<'a> {
     }
 
     /// heddle's figure, or else the baseline's.
-    pub(super) fn either(self) -> Option<&'a Figure> {
+    pub(super) fn heddle_or_baseline(self) -> Option<&'a Figure> {
         self.heddle.or(self.peer)
     }
 
     /// The pair's table row, in the order of [`HEADINGS`].
     pub(super) fn cells(self) -> [String; HEADINGS.len()] {
-        let Some(figure) = self.either() else { return Default::default() };
+        let Some(figure) = self.heddle_or_baseline() else { return Default::default() };
         let value = |figure: Option<&Figure>| Some(figure?.format_with(spread));
         let interval = self.ratios().and_then(median_interval);
         let reference =

@@ -68,11 +68,11 @@ impl Plot<'_> {
         html! {
             svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) role="img" {
                 @for tick in &ticks {
-                    line.grid x1=(LEFT) x2=(RIGHT) y1=(px(y(*tick))) y2=(px(y(*tick))) {}
-                    text.value x=(LEFT - 6.0) y=(px(y(*tick) + 4.0)) { (label(*tick)) }
+                    line.grid x1=(LEFT) x2=(RIGHT) y1=(round_to_tenth(y(*tick))) y2=(round_to_tenth(y(*tick))) {}
+                    text.value x=(LEFT - 6.0) y=(round_to_tenth(y(*tick) + 4.0)) { (label(*tick)) }
                 }
                 @for position in non_overlapping(&positions, x) {
-                    text.place x=(px(x(position))) y=(BOTTOM + 16.0) { (label(position)) }
+                    text.place x=(round_to_tenth(x(position))) y=(BOTTOM + 16.0) { (label(position)) }
                 }
                 text.place x=((LEFT + RIGHT) / 2.0) y=(BOTTOM + 34.0) { (self.axis) }
                 @for line in &self.lines { (self.line(line, &x, &y)) }
@@ -82,15 +82,15 @@ impl Plot<'_> {
 
     fn line(&self, line: &Line<'_>, x: &impl Fn(f64) -> f64, y: &impl Fn(f64) -> f64) -> Markup {
         let vertex = |(position, values): &(f64, Spread)| {
-            format!("{},{}", px(x(*position)), px(y(values.median)))
+            format!("{},{}", round_to_tenth(x(*position)), round_to_tenth(y(values.median)))
         };
         let path = line.points.iter().map(vertex).collect::<Vec<_>>().join(" ");
         html! {
             g class=(line.class) {
                 polyline points=(path) {}
                 @for (position, values) in &line.points {
-                    line x1=(px(x(*position))) x2=(px(x(*position))) y1=(px(y(values.low))) y2=(px(y(values.high))) {}
-                    circle cx=(px(x(*position))) cy=(px(y(values.median))) r="3" {
+                    line x1=(round_to_tenth(x(*position))) x2=(round_to_tenth(x(*position))) y1=(round_to_tenth(y(values.low))) y2=(round_to_tenth(y(values.high))) {}
+                    circle cx=(round_to_tenth(x(*position))) cy=(round_to_tenth(y(values.median))) r="3" {
                         title { (line.subject) ", " (label(*position)) " " (self.axis) ": " (spread(values)) " " (self.unit) }
                     }
                 }
@@ -165,8 +165,7 @@ fn non_overlapping(positions: &[f64], x: impl Fn(f64) -> f64) -> Vec<f64> {
     selected
 }
 
-/// Rounds a coordinate to a tenth of a pixel.
-pub(super) fn px(coordinate: f64) -> f64 {
+pub(super) fn round_to_tenth(coordinate: f64) -> f64 {
     (coordinate * 10.0).round() / 10.0
 }
 

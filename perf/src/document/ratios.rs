@@ -6,7 +6,7 @@
 use maud::{Markup, PreEscaped, html};
 
 use super::number::label;
-use super::plot::{Scale, px, ticks};
+use super::plot::{Scale, round_to_tenth, ticks};
 use super::text::is_shown;
 use super::{Better, Document, Pair};
 use crate::spread::{Spread, median_interval};
@@ -31,7 +31,7 @@ const MIN_WIDTH: f64 = 800.0;
 const MIN_RANGE: [f64; 2] = [0.5, 2.0];
 
 /// One plotted ratio of heddle to a baseline.
-struct Mark {
+struct RatioPoint {
     panel: String,
     row: String,
     /// The median, and the ends of the interval.
@@ -41,7 +41,7 @@ struct Mark {
 /// The plotted ratios of one report table.
 struct Grid<'a> {
     title: &'a str,
-    marks: Vec<Mark>,
+    points: Vec<RatioPoint>,
 }
 
 impl Document {
@@ -49,10 +49,10 @@ impl Document {
     pub fn ratio_chart(&self) -> Option<String> {
         let grid = |title| {
             let pairs = self.pairs(title).into_iter().filter(is_shown);
-            Grid { title, marks: pairs.filter_map(Mark::of).collect() }
+            Grid { title, points: pairs.filter_map(RatioPoint::of).collect() }
         };
         let grids: Vec<_> =
-            self.tables().into_iter().map(grid).filter(|grid| !grid.marks.is_empty()).collect();
+            self.tables().into_iter().map(grid).filter(|grid| !grid.points.is_empty()).collect();
         let width = grids.iter().map(Grid::width).reduce(f64::max)?.max(MIN_WIDTH);
         let (mut bottom, mut drawings) = (MARGIN, Vec::new());
         for grid in &grids {
@@ -80,7 +80,7 @@ impl Document {
     }
 }
 
-impl Mark {
+impl RatioPoint {
     /// `None` unless the pair has a positive ratio, which a logarithmic axis needs.
     fn of(pair: Pair<'_>) -> Option<Self> {
         let (heddle, baseline, mut ratios) = (pair.heddle?, pair.peer?, pair.ratios()?);
@@ -101,16 +101,16 @@ impl Mark {
 
 impl Grid<'_> {
     fn panels(&self) -> Vec<&str> {
-        merge_in_order(self.marks.iter().map(|mark| &*mark.panel))
+        merge_in_order(self.points.iter().map(|mark| &*mark.panel))
     }
 
     fn rows(&self) -> Vec<&str> {
-        merge_in_order(self.marks.iter().map(|mark| &*mark.row))
+        merge_in_order(self.points.iter().map(|mark| &*mark.row))
     }
 
     /// Where the first panel begins.
     fn left_margin(&self) -> f64 {
-        let longest = self.marks.iter().map(|mark| mark.row.chars().count()).max();
+        let longest = self.points.iter().map(|mark| mark.row.chars().count()).max();
         2.0 * MARGIN + longest.unwrap_or_default() as f64 * CHARACTER_WIDTH
     }
 
@@ -127,14 +127,19 @@ impl Grid<'_> {
         let rows = self.rows();
         let y = |index: usize| (index as f64 + 2.5) * ROW_HEIGHT;
         let (top, bottom) = (2.0 * ROW_HEIGHT, y(rows.len()) - ROW_HEIGHT / 2.0);
-        let ends = self.marks.iter().flat_map(|mark| [mark.ratio.low, mark.ratio.high]);
-        let ends: Vec<f64> = ends.chain(MIN_RANGE).collect();
-        let scale = Scale::new(ends.iter().map(|end| end.ln()), [0.0, PANEL_WIDTH - VALUE_WIDTH]);
-        let x = |ratio: f64| px(scale.at(ratio.ln()));
-        let ticks =
-            Spread::of(ends.iter().copied()).map_or(Vec::new(), |Spread { low, high, .. }| {
+        let interval_bounds = self.points.iter().flat_map(|mark| [mark.ratio.low, mark.ratio.high]);
+        let interval_bounds: Vec<f64> = interval_bounds.chain(MIN_RANGE).collect();
+        let scale = Scale::new(
+            interval_bounds.iter().map(|end| end.ln()),
+            [0.0, PANEL_WIDTH - VALUE_WIDTH],
+        );
+        let x = |ratio: f64| round_to_tenth(scale.at(ratio.ln()));
+        let ticks = Spread::of(interval_bounds.iter().copied()).map_or(
+            Vec::new(),
+            |Spread { low, high, .. }| {
                 ticks(low, high).into_iter().filter(|tick| (low..=high).contains(tick)).collect()
-            });
+            },
+        );
         html! {
             text.title x=(MARGIN) y="12" { (self.title) }
             @for (index, row) in rows.iter().enumerate() {
@@ -151,7 +156,7 @@ impl Grid<'_> {
                         line.grid.parity[tick == 1.0] x1=(x(tick)) x2=(x(tick)) y1=(top) y2=(bottom) {}
                         text.tick x=(x(tick)) y=(bottom + 15.0) { (label(tick)) }
                     }
-                    @for mark in self.marks.iter().filter(|mark| mark.panel == panel) {
+                    @for mark in self.points.iter().filter(|mark| mark.panel == panel) {
                         @let y = y(rows.iter().take_while(|row| **row != mark.row).count());
                         @let Spread { median, low, high } = mark.ratio;
                         g.ratio.slower[high < 1.0] {
@@ -186,10 +191,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_has_the_confidence_interval_and_is_inverted_where_lower_is_better() {
+    fn plotted_ratio_has_a_confidence_interval_and_is_inverted_where_lower_is_better() {
         let values: Vec<f64> = (1..=20).map(f64::from).collect();
         let (heddle, baseline) = (figure(HEDDLE, &values), figure("bridge", &[1.0; 20]));
-        let mark = |heddle: &Figure| Mark::of(Pair { heddle: Some(heddle), peer: Some(&baseline) });
+        let mark =
+            |heddle: &Figure| RatioPoint::of(Pair { heddle: Some(heddle), peer: Some(&baseline) });
         assert_eq!(mark(&heddle).unwrap().ratio, Spread { median: 10.5, low: 6.0, high: 15.0 });
         let latency = Figure { better: Some(Better::Lower), ..figure(HEDDLE, &[4.0; 20]) };
         assert_eq!(mark(&latency).unwrap().ratio, Spread { median: 0.25, low: 0.25, high: 0.25 });
@@ -202,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn chart_has_a_mark_per_shown_ratio_and_escapes_text() {
+    fn chart_has_a_point_per_shown_ratio_and_escapes_text() {
         let svg = document().ratio_chart().unwrap();
         // Two baselines of the throughput, and p50 and p99 of the latency.
         assert_eq!(svg.matches("<circle").count(), 4, "{svg}");

@@ -29,7 +29,7 @@ impl fmt::Display for Document {
 
 /// The terminal shows only the median and p99 of a latency distribution. The HTML page has the whole curve.
 pub(super) fn is_shown(pair: &Pair<'_>) -> bool {
-    let percentile = pair.either().and_then(|figure| figure.key.at.as_ref());
+    let percentile = pair.heddle_or_baseline().and_then(|figure| figure.key.at.as_ref());
     percentile.is_none_or(|at| at.axis != PERCENTILE || SHOWN_PERCENTILES.contains(&at.value))
 }
 
@@ -44,7 +44,7 @@ mod tests {
     use super::super::tests::document;
 
     #[test]
-    fn text_report_lists_figures_and_unavailable_subjects() {
+    fn text_report_lists_results_and_unavailable_baselines() {
         let text = document().to_string();
         let line = |word: &str| text.lines().find(|line| line.contains(word)).unwrap();
         assert!(text.starts_with("heddle perf compare <script>\nheddle "), "{text}");

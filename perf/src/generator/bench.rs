@@ -1,5 +1,4 @@
-//! A tester together with its ports: opens the devices or the in-memory pipeline, runs plans, and
-//! releases the devices.
+//! Connects the packet generator to its ports: opens the devices or the in-memory pipeline, runs traffic, and releases the devices.
 
 use std::time::Duration;
 
@@ -59,7 +58,7 @@ impl Bench {
         self.tester.drain_timeout = timeout;
     }
 
-    /// Runs a plan on the calling thread.
+    /// Sends and receives the traffic that `plan` describes, on the calling thread.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
         let missed_before = self.missed();
         let run = self.tester.run(plan, cancel);

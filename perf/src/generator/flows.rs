@@ -143,14 +143,15 @@ impl Samples {
 /// Draws indices by binary search in the cumulative weights.
 fn weighted(weights: impl Iterator<Item = f64>, length: usize, random: &mut Random) -> Vec<u32> {
     let mut total = 0.0;
-    let sums = Vec::from_iter(weights.map(|weight| {
+    let cumulative_weights = Vec::from_iter(weights.map(|weight| {
         total += weight;
         total
     }));
-    let last = sums.len().saturating_sub(1);
+    let last = cumulative_weights.len().saturating_sub(1);
     let draw = |_| {
         let threshold = f64::from(random.below(u32::MAX)) / f64::from(u32::MAX) * total;
-        u32::try_from(sums.partition_point(|sum| *sum <= threshold).min(last)).unwrap_or(u32::MAX)
+        u32::try_from(cumulative_weights.partition_point(|sum| *sum <= threshold).min(last))
+            .unwrap_or(u32::MAX)
     };
     (0..length).map(draw).collect()
 }

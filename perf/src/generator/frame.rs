@@ -55,7 +55,7 @@ pub(super) struct Template {
     /// The one's-complement sum of the payload, without the generator's trailer.
     pub(super) body: Sum,
     /// The one's-complement sum of the pseudo-header's protocol and length.
-    pub(super) pseudo: Sum,
+    pub(super) pseudo_header_sum: Sum,
 }
 
 impl Template {
@@ -91,7 +91,7 @@ impl Template {
             l4: l2 + l4,
             payload: l2 + headers_len,
             body: body_sum,
-            pseudo: checksum::pseudo_v4([0; 4], [0; 4], protocol, segment_length),
+            pseudo_header_sum: checksum::pseudo_v4([0; 4], [0; 4], protocol, segment_length),
         })
     }
 
@@ -209,8 +209,9 @@ pub(super) fn finish_outer(tunnel: &Tunnel, frame: &mut [u8], l2: usize, flow: u
     at::<udp::Header>(frame, l4).source_port = (0xc000 | low_half(flow) & 0x3fff).into();
     let [IpAddr::V6(from), IpAddr::V6(to)] = tunnel.addresses else { return };
     let length = u32::try_from(frame.len() - l4).unwrap_or(0);
-    let pseudo = checksum::pseudo_v6(&from.octets(), &to.octets(), protocol::UDP, length);
-    let sum = pseudo.combine(Sum::of(&frame[l4..]));
+    let pseudo_header_sum =
+        checksum::pseudo_v6(&from.octets(), &to.octets(), protocol::UDP, length);
+    let sum = pseudo_header_sum.combine(Sum::of(&frame[l4..]));
     at::<udp::Header>(frame, l4).checksum = sum.udp_checksum();
 }
 

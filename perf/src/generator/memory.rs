@@ -72,7 +72,7 @@ fn tables(destinations: Vec<MacAddr>) -> Tables {
     tables
 }
 
-/// The tester's end of an in-memory port.
+/// The packet generator's end of an in-memory port.
 struct TesterPort {
     far: FarEnd,
     waker: Arc<Bell>,

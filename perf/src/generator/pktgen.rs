@@ -26,11 +26,7 @@ pub enum KernelError {
     #[error("the kernel's pktgen does not support {0}: omit `--engine kernel`")]
     Unable(&'static str),
     #[error("{}: `{command}`: {source}", path.display())]
-    Refused {
-        path: PathBuf,
-        command: String,
-        source: io::Error,
-    },
+    Refused { path: PathBuf, command: String, source: io::Error },
 }
 
 /// The counters of a pktgen run.

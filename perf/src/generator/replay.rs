@@ -25,10 +25,7 @@ pub enum BadCapture {
     #[error("the capture exceeds {} MiB: split it (`editcap -c`)", MAX_CAPTURE_BYTES >> 20)]
     TooLarge,
     #[error("frame {number} has {length} bytes: the maximum is 65,535")]
-    Frame {
-        number: usize,
-        length: usize,
-    },
+    Frame { number: usize, length: usize },
     #[error("the capture has no frames")]
     Empty,
 }

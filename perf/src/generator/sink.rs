@@ -33,7 +33,7 @@ pub struct Arrivals {
 /// Verifies received frames, in constant memory.
 #[derive(Debug)]
 pub struct Sink {
-    /// The run whose stamps are expected. `None` if frames have no stamp and are only counted.
+    /// The run identifier that frames must have in their trailer. `None` if frames have no trailer and are only counted.
     run: Option<u16>,
     flows: Vec<ReplayWindow>,
     arrivals: Arrivals,
@@ -58,7 +58,7 @@ enum Arrival {
 }
 
 impl Sink {
-    /// Creates a sink for the stamped frames of a run with `flows` flows.
+    /// Creates a sink that verifies the trailers of the frames of a run with `flows` flows.
     pub fn new(run: u16, flows: u32) -> Self {
         Self::of(Some(run), flows)
     }

@@ -8,10 +8,10 @@ use dataplane::wire::checksum::Sum;
 use zerocopy::network_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes of a stamp.
+/// The length of the generator's trailer in bytes.
 pub const STAMP_LEN: usize = size_of::<Stamp>();
 
-/// The end of a generated frame, in network byte order.
+/// The trailer at the end of each generated frame, in network byte order.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -79,7 +79,7 @@ impl Stamp {
         payload[offset..].copy_from_slice(self.as_bytes());
     }
 
-    /// The stamp of a frame, if it has room for one.
+    /// Reads the trailer of a frame; `None` if the frame is too short to have one.
     #[inline(always)]
     pub fn read(frame: &[u8]) -> Option<Self> {
         Self::read_from_suffix(frame).ok().map(|(_, stamp)| stamp)

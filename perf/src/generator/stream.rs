@@ -65,18 +65,13 @@ impl StreamSpec {
 
 /// Why a stream description is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum StreamSpecError {
-    /// There is no room for headers and stamp.
     #[error(
         "frames of {size} bytes are too short: the headers and the generator's trailer need \
          {least}"
     )]
-    TooShort {
-        /// The requested size.
-        size: u16,
-        /// The minimum size.
-        least: usize,
-    },
+    TooShort { size: u16, least: usize },
     /// The frame with all its headers is longer than any IP packet.
     #[error("frames of {0} bytes are too long for their headers")]
     TooLong(u16),
@@ -86,7 +81,6 @@ pub enum StreamSpecError {
     /// There are no flows, or an address range is empty.
     #[error("no flows")]
     NoFlows,
-    /// Source and destination are of different families.
     #[error("{0} and {1} are of different address families")]
     Families(IpAddr, IpAddr),
 }
@@ -131,7 +125,7 @@ impl Stream {
         Ok(Self { spec, run, templates, sizes, order, sequences })
     }
 
-    /// The run identifier in the frames' stamps.
+    /// The run identifier that each frame carries in its trailer.
     pub fn run(&self) -> u16 {
         self.run
     }
@@ -245,9 +239,9 @@ impl Stream {
 
     #[inline(always)]
     fn write_transport(&self, template: &Template, frame: &mut [u8], source_port: u16, index: u32) {
-        let Template { l3, l4, payload, pseudo, .. } = *template;
+        let Template { l3, l4, payload, pseudo_header_sum, .. } = *template;
         let addresses = addresses(&frame[l3..l4]);
-        let sum = pseudo.combine(Sum::of(addresses));
+        let sum = pseudo_header_sum.combine(Sum::of(addresses));
         let payload_len = u32::try_from(frame.len() - payload).unwrap_or(0);
         match self.spec.transport {
             Transport::Udp => {
@@ -405,14 +399,15 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_frame_has_room_for_its_stamp() {
-        let spec_of = |size| StreamSpec { sizes: vec![(size, 1.0)], ..spec(false, Transport::Udp) };
-        assert_eq!(frames(spec_of(60), 1)[0].len(), 60);
-        let error = Stream::new(spec_of(59), 7).unwrap_err();
+    fn minimum_size_frame_has_room_for_the_generators_trailer() {
+        let spec_with_size =
+            |size| StreamSpec { sizes: vec![(size, 1.0)], ..spec(false, Transport::Udp) };
+        assert_eq!(frames(spec_with_size(60), 1)[0].len(), 60);
+        let error = Stream::new(spec_with_size(59), 7).unwrap_err();
         assert_eq!(error, StreamSpecError::TooShort { size: 59, least: 60 });
         let mixed = Stream::new(spec(false, Transport::Udp), 7).unwrap();
         assert!((500.0..565.0).contains(&mixed.mean_len()), "{}", mixed.mean_len());
-        let empty_spec = StreamSpec { sizes: vec![], ..spec_of(60) };
+        let empty_spec = StreamSpec { sizes: vec![], ..spec_with_size(60) };
         assert_eq!(Stream::new(empty_spec, 7).unwrap_err(), StreamSpecError::NoSize);
     }
 }

@@ -72,8 +72,11 @@ impl fmt::Display for Run {
             let latencies = PERCENTILES.map(|p| format!("p{p} {:.1}", self.latency_us(p)));
             writeln!(f, "latency in µs: {}", latencies.join(", "))?;
         }
-        let mark = if conditions.undisturbed() { "" } else { ", DISTURBED" };
+        let disturbed_suffix = if conditions.undisturbed() { "" } else { ", DISTURBED" };
         let (share, gap) = (conditions.share, conditions.longest_gap_us);
-        writeln!(f, "the tester had {share:.3} of its core, longest stall {gap:.0} µs{mark}")
+        writeln!(
+            f,
+            "the tester had {share:.3} of its core, longest stall {gap:.0} µs{disturbed_suffix}"
+        )
     }
 }

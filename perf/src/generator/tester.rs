@@ -24,7 +24,7 @@ pub use crate::released::generator::tester::*;
 /// Frames per send or receive call.
 const BATCH: usize = 64;
 
-/// A placeholder for the ingress port of the tester's frames.
+/// A placeholder for the ingress port of generated frames.
 const PORT: PortId = PortId(0);
 
 /// The default wait for frames after the last arrival. RFC 2544, section 23 specifies two seconds,
@@ -60,7 +60,7 @@ pub enum Amount {
     Frames(u64),
 }
 
-/// The result of running a plan.
+/// The counters and latencies of one run of the packet generator.
 #[derive(Clone, Debug)]
 pub struct Run {
     /// The number of frames that were scheduled to be sent.
@@ -80,7 +80,7 @@ pub struct Run {
     pub conditions: Conditions,
 }
 
-/// The packet memory and ports of a tester.
+/// The packet memory and ports of a packet generator and its sink.
 pub struct TesterIo {
     /// The buffer pool for the tester's frames.
     pub pool: Pool,
@@ -88,7 +88,7 @@ pub struct TesterIo {
     pub ports: Vec<Box<dyn Port>>,
 }
 
-/// The generator and the sink.
+/// A packet generator combined with the sink that verifies its frames.
 pub struct Tester {
     pool: Pool,
     ports: Vec<Box<dyn Port>>,
@@ -229,9 +229,9 @@ impl Tester {
         }
         // If this thread is descheduled at the end, the last frames are sent late, as after any other stall. A
         // backlog of more than a batch means that the load was not offered, and counts as lost.
-        let overdue = plan.planned().saturating_sub(intended);
-        if overdue <= BATCH as u64 && !cancel.is_cancelled() {
-            let batch_len = self.build_batch(&mut pacer, last, overdue);
+        let overdue_frames = plan.planned().saturating_sub(intended);
+        if overdue_frames <= BATCH as u64 && !cancel.is_cancelled() {
+            let batch_len = self.build_batch(&mut pacer, last, overdue_frames);
             intended += batch_len;
             sent += self.send(batch_len);
         }

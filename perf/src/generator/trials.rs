@@ -28,8 +28,7 @@ pub struct Trials<'a> {
 /// Retries of a trial whose loss may be due to scheduling noise.
 const MAX_RETRIES: usize = 3;
 
-/// The largest burst after a stall of the tester that the system under test must absorb: half of a heddle
-/// queue.
+/// The largest burst after a stall of the generator that the system under test must absorb: half of a heddle queue.
 const MAX_BACKLOG: f64 = 512.0;
 
 /// The largest burst that is tried.
@@ -73,7 +72,7 @@ impl Device for Trials<'_> {
         let mut run = self.run(Some(load), duration);
         for _ in 0..MAX_RETRIES {
             // A cancelled trial is not retried.
-            if run.lost() == 0 || !is_noisy(&run, load) || self.cancel.is_cancelled() {
+            if run.lost() == 0 || !loss_may_be_noise(&run, load) || self.cancel.is_cancelled() {
                 break;
             }
             run = self.run(Some(load), duration);
@@ -86,7 +85,7 @@ impl Device for Trials<'_> {
 }
 
 /// Whether a loss may be due to the tester or the worker being descheduled.
-fn is_noisy(run: &Run, load: f64) -> bool {
+fn loss_may_be_noise(run: &Run, load: f64) -> bool {
     let backlog = run.conditions.longest_gap_us / 1e6 * load;
     !run.conditions.undisturbed() || backlog > MAX_BACKLOG
 }
@@ -104,7 +103,7 @@ mod tests {
 
     /// The run's time is over before its first frame is built, as if the tester had been descheduled.
     #[test]
-    fn frames_overdue_at_the_end_are_sent_unless_they_exceed_a_batch() {
+    fn late_frames_are_sent_at_the_end_of_a_run_unless_they_exceed_a_batch() {
         let mut bench = bench();
         let mut run = |frames: f64| {
             let amount = Amount::Time(Duration::from_nanos(1));

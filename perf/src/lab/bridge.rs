@@ -9,7 +9,6 @@ use netdev::netlink::{self, Netlink};
 use super::Error;
 use super::host::{Container, Lab};
 
-/// The bridge's device name.
 pub(super) const BRIDGE: &str = "br0";
 /// The second bridge, which holds the isolated members during a partition.
 const PARTITION_BRIDGE: &str = "br1";
@@ -28,7 +27,7 @@ pub struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
-    /// One member per container, each with its entry of `addresses`.
+    /// Creates one bridge member per container, each with its entry of `addresses`.
     pub(crate) fn all(
         containers: impl IntoIterator<Item = &'a Container>,
         device: &'a str,
@@ -105,7 +104,7 @@ pub(super) fn attach(
     Ok(())
 }
 
-/// Moves these members to a second bridge, and all others to the first.
+/// Partitions the LAN: moves the ports of these containers to a second bridge, and all other ports to the first.
 pub(crate) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
     if netlink.link(PARTITION_BRIDGE)?.is_none() {
         netlink.add_bridge(PARTITION_BRIDGE)?;
@@ -200,7 +199,7 @@ mod tests {
         assert_eq!((sent, received, out_of_order), (100, 100, 0));
         assert!(longest_gap_us > 0);
         take_down(&bridged.containers[1]);
-        // The far side's device is down, but its address still binds.
+        // The server's device is down, but a socket can still bind to its address.
         let lost_flow = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
         assert_eq!((lost_flow.sent, lost_flow.received), (100, 0));
     }

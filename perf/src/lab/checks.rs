@@ -28,7 +28,7 @@ const PINGS: u16 = 5;
 /// How long no request may fail after a change. Longer than the client timeout.
 pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 
-/// The rows of the completed checks, and the progress spinner.
+/// The report rows of a scenario's completed checks, and the progress spinner.
 pub(super) struct Checks {
     pub(super) cancel: Cancel,
     rows: Vec<Row>,
@@ -67,12 +67,12 @@ impl Checks {
         Report { scenario, peer: baseline, machine, rows, seconds, kept: Vec::new() }
     }
 
-    /// Shows the name of the running check.
+    /// Shows the name of the running check in the progress spinner.
     pub(super) fn begin(&self, check: &str) {
         self.bar.set_message(check.to_owned());
     }
 
-    /// Records rows. Fails if a heddle has exited, because all further checks would fail too.
+    /// Adds rows to the report. Fails if a heddle daemon has exited, because all further checks would fail too.
     pub(super) fn record<'a>(
         &mut self,
         rows: impl IntoIterator<Item = Row>,
@@ -182,7 +182,7 @@ impl Checks {
         Ok(last_event - started)
     }
 
-    /// Measures heddle, the first of `sides`, and the baseline alternately, so that a disturbance affects both.
+    /// Measures heddle (the first element of `sides`) and the baseline alternately, so that a disturbance affects both.
     pub(super) fn compare<Side>(
         &self,
         check: &str,
@@ -204,16 +204,16 @@ fn measure_interleaved<Side>(
     sides: &mut [Side; 2],
     mut measure: impl FnMut(&mut Side) -> Result<Sample, Error>,
 ) -> Result<[Series; 2], Error> {
-    let mut both_series = [Series::default(), Series::default()];
+    let mut measurements_by_system = [Series::default(), Series::default()];
     for _ in 0..repeats {
-        for (series, side) in both_series.iter_mut().zip(sides.iter_mut()) {
+        for (series, side) in measurements_by_system.iter_mut().zip(sides.iter_mut()) {
             let meter = Meter::start(None);
             let sample = measure(side)?;
             series.busy_seconds += meter.read().busy_seconds;
             series.samples.push(sample);
         }
     }
-    Ok(both_series)
+    Ok(measurements_by_system)
 }
 
 /// The repeated measurements of one system: heddle or the baseline.

@@ -21,7 +21,6 @@ pub(crate) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts heddle on every host.
     pub(crate) fn start(
         lab: &'a Lab,
         heddle: &'a Path,

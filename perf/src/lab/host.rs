@@ -96,7 +96,7 @@ impl Lab {
         &self.directory
     }
 
-    /// The flag that ends this lab early.
+    /// The cancellation flag, which ends this lab early.
     pub fn cancel(&self) -> &Cancel {
         &self.cancel
     }
@@ -216,7 +216,6 @@ impl Container {
         self.netns.run(|| super::write_file(&Path::new("/proc/sys/net").join(key), value))?
     }
 
-    /// Loads nftables rules in the container.
     pub(crate) fn nft(&self, rules: &str) -> Result<(), Error> {
         process::require("nft")?;
         self.netns.run(|| process::run(Command::new("nft").arg(rules)))?

@@ -60,26 +60,20 @@ pub use report::Report;
 
 /// An error that aborts a lab. A failed check is not an error, but a row of the [`Report`].
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// Namespaces and devices need root.
     #[error("the lab creates network namespaces and devices: run it as root")]
     NeedsRoot,
-    /// `/proc` can't be read.
     #[error("/proc is not mounted")]
     NoProc,
-    /// The scenario name is unknown.
     #[error("`{0}` is not a scenario: expected one of {names}", names = Scenario::NAMES.join(", "))]
     UnknownScenario(String),
-    /// A namespace operation failed.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// A netlink request failed.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// A device's features can't be read or set.
     #[error(transparent)]
     Features(#[from] ethtool::Error),
-    /// A traffic test failed.
     #[error(transparent)]
     Traffic(traffic::Error),
     /// The bare forwarder failed.
@@ -88,94 +82,49 @@ pub enum Error {
     /// An XDP program cannot be loaded or attached.
     #[error(transparent)]
     Program(#[from] xdp::Error),
-    /// A packet socket failed.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// Packet memory cannot be allocated.
     #[error(transparent)]
     Memory(#[from] ArenaError),
     /// A thread can't be pinned to its core.
     #[error(transparent)]
     Pin(#[from] pipeline::Error),
-    /// A thread can't be started.
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
-    /// heddle's response was unexpected.
     #[error("unexpected response from heddle: {0}")]
     Shown(String),
-    /// An I/O error on one of the lab's files.
     #[error("cannot {operation} {}: {source}", path.display())]
-    File {
-        /// The operation, as a verb.
-        operation: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
+    File { operation: &'static str, path: PathBuf, source: io::Error },
     /// A baseline is not available on this machine.
     #[error("{0}")]
     Unavailable(String),
-    /// A generator or its devices failed.
     #[error(transparent)]
     Generator(#[from] BenchError),
-    /// A throughput search failed.
     #[error("throughput search failed: {0}")]
     Search(String),
     /// The stream description is invalid.
     #[error(transparent)]
     Shape(#[from] StreamSpecError),
-    /// A program is missing or failed.
     #[error("`{command}`: {said}")]
     Command {
-        /// The command line.
         command: String,
         /// Its standard error, or the error from starting it.
         said: String,
     },
-    /// A container's device did not come up.
     #[error("device {device} in container {container} is not running after {within:?}")]
-    NotRunning {
-        /// The container's name.
-        container: String,
-        /// The device.
-        device: String,
-        /// The timeout.
-        within: Duration,
-    },
-    /// Hosts do not reach each other.
+    NotRunning { container: String, device: String, within: Duration },
     #[error("host {host} got no reply from {address} within {within:?}")]
-    Unreachable {
-        /// The host's name.
-        host: String,
-        /// The address that it pinged.
-        address: IpAddr,
-        /// The timeout.
-        within: Duration,
-    },
-    /// heddle exited unexpectedly.
+    Unreachable { host: String, address: IpAddr, within: Duration },
     #[error("heddle exited with {status}; its log ends with:\n{log}")]
-    Ended {
-        /// The exit status.
-        status: ExitStatus,
-        /// The last lines of its log.
-        log: String,
-    },
-    /// heddle did not report readiness in time.
+    Ended { status: ExitStatus, log: String },
     #[error("heddle was not ready after {within:?}; its log ends with:\n{log}")]
-    NotReady {
-        /// The timeout.
-        within: Duration,
-        /// The last lines of its log.
-        log: String,
-    },
-    /// The lab was cancelled.
+    NotReady { within: Duration, log: String },
     #[error("cancelled")]
     Cancelled,
 }
 
 impl Cancel {
-    /// Checks the flag between two steps.
+    /// Checks the cancellation flag between two steps.
     ///
     /// # Errors
     /// [`Error::Cancelled`] once the flag is set.
@@ -344,7 +293,6 @@ impl RunningScenario {
         self
     }
 
-    /// Stops every heddle gracefully.
     fn stop(self) -> Result<(), Error> {
         self.switches.into_iter().try_for_each(switch::Switch::stop)
     }

@@ -68,7 +68,7 @@ impl Network {
 }
 
 impl Kind {
-    /// The kind that Docker and the CNI plug-in give a container.
+    /// The device type that heddle's Docker and CNI plug-ins give a container.
     pub(crate) fn of_containers(is_encrypted: bool) -> Self {
         let mut network = client::objects::Network::default();
         network.encrypted = is_encrypted;
@@ -76,7 +76,7 @@ impl Kind {
         if is_tap { Self::Tap } else { Self::VethByPacketSockets }
     }
 
-    /// The keys that select this kind in a `[[port]]` table.
+    /// The TOML keys that select this device type in a `[[port]]` table.
     fn keys(self) -> &'static str {
         match self {
             Self::Tap => "kind = \"tap\"",
@@ -95,7 +95,6 @@ impl Kind {
     }
 }
 
-/// The API socket of a host's heddle.
 pub(crate) fn api(lab: &Lab, host: &Container) -> PathBuf {
     lab.directory().join(format!("{}.sock", host.name()))
 }

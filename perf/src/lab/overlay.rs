@@ -205,7 +205,7 @@ impl Topology {
         (self.containers, self.nodes.into_iter().filter_map(|node| node.switch).collect())
     }
 
-    /// Converts the topology into the resources that stay until the lab ends.
+    /// Converts the topology into its containers and heddle processes, which keep running until the lab ends.
     pub fn standing(mut self) -> RunningScenario {
         let switches = self.nodes.iter_mut().filter_map(|node| node.switch.take()).collect();
         let hosts = self.nodes.iter().map(|node| &node.host);

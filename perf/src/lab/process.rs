@@ -42,7 +42,6 @@ pub(crate) fn signal(pid: u32, signal: Signal) {
     let _ = pid.try_into().ok().and_then(Pid::from_raw).map(|pid| kill_process(pid, signal));
 }
 
-/// Stops or continues a process.
 pub(crate) fn set_paused(pid: u32, is_paused: bool) {
     signal(pid, if is_paused { Signal::STOP } else { Signal::CONT });
 }

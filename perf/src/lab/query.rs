@@ -59,7 +59,7 @@ pub(super) fn mode(report: &Value, key: &str, value: &str) -> String {
     mode.unwrap_or_default().to_owned()
 }
 
-/// The modes of two ports as one note.
+/// Formats the I/O modes of two ports as one note for the report.
 pub(super) fn describe_modes([first, second]: &[String; 2]) -> String {
     if first == second { first.clone() } else { format!("{first}; {second}") }
 }

@@ -31,44 +31,49 @@ const DB: Network = Network { name: "db", number: 2, kinds: [Kind::VethByPacketS
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
     let host = lab.container("host")?;
-    let [web, db, bridged] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
-    let (web, db, bridged) = (web?, db?, bridged?);
+    let [web, db, on_bridge] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
+    let (web, db, on_bridge) = (web?, db?, on_bridge?);
     let configuration = network::host_table(lab, &host, &[]) + &WEB.tables(&web) + &DB.tables(&db);
     let switch = Switch::start(lab, &host, heddle, &configuration)?;
     lab.wait_until_running(DEVICE, web.iter().chain(&db))?;
     let addresses = [0, 1].map(|member| WEB.addresses(member));
-    bridge::connect(lab, "bridge", MTU, &Member::all(&bridged, DEVICE, &addresses))?;
-    let mut scenario = Bridge { checks, switch, web, db, bridged };
-    let steps = [Bridge::neighbours, Bridge::tcp_integrity, Bridge::performance, Bridge::isolation];
+    bridge::connect(lab, "bridge", MTU, &Member::all(&on_bridge, DEVICE, &addresses))?;
+    let mut scenario = BridgeScenario { checks, switch, web, db, on_bridge };
+    let steps = [
+        BridgeScenario::neighbours,
+        BridgeScenario::tcp_integrity,
+        BridgeScenario::performance,
+        BridgeScenario::isolation,
+    ];
     for step in steps {
         let rows = step(&scenario);
         // The exit of heddle explains any error of the step.
         scenario.switch.check()?;
         scenario.checks.record(rows?, [&mut scenario.switch])?;
     }
-    let Bridge { checks, switch, web, db, bridged } = scenario;
-    let running = RunningScenario::new(web.iter().chain(&db).chain(&bridged), vec![switch]);
+    let BridgeScenario { checks, switch, web, db, on_bridge } = scenario;
+    let running = RunningScenario::new(web.iter().chain(&db).chain(&on_bridge), vec![switch]);
     Ok((checks.finish("bridge", BRIDGE), running))
 }
 
-struct Bridge {
+struct BridgeScenario {
     checks: Checks,
     switch: Switch,
     web: [Container; 2],
     db: [Container; 2],
-    bridged: [Container; 2],
+    on_bridge: [Container; 2],
 }
 
-impl Bridge {
+impl BridgeScenario {
     /// Pings a neighbour in each network and the gateway, which also exercises ARP and ND.
     fn neighbours(&self) -> Result<Vec<Row>, Error> {
         let mut rows = Vec::new();
         for (family, name) in FAMILY_NAMES.iter().enumerate() {
-            let [web, bridged] = self.sides(family);
+            let [web, on_bridge] = self.sides(family);
             let gateway = Pair { address: WEB.gateways()[family], ..web };
             let db = Pair { address: DB.member_ips(1)[family], ..pair(&self.db, family) };
             for (target, pair, baseline) in [
-                ("to a neighbour", web, Some(&bridged)),
+                ("to a neighbour", web, Some(&on_bridge)),
                 ("to the gateway", gateway, None),
                 ("on the other network", db, None),
             ] {
@@ -141,7 +146,7 @@ impl Bridge {
 
     /// The client and server pairs through heddle and through the bridge.
     fn sides(&self, family: usize) -> [Pair<'_>; 2] {
-        [&self.web, &self.bridged].map(|containers| pair(containers, family))
+        [&self.web, &self.on_bridge].map(|containers| pair(containers, family))
     }
 }
 

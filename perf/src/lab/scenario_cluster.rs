@@ -23,7 +23,7 @@ const BASELINE: &str = "none";
 const HOSTS: usize = 5;
 const MANAGERS: usize = 3;
 /// The hosts that are never killed. Their clients send requests from the service's creation to the end.
-const STEADY_HOSTS: [usize; 3] = [1, 2, 3];
+const SURVIVING_HOSTS: [usize; 3] = [1, 2, 3];
 /// The manager and the worker that the partition isolates.
 const ISOLATED_HOSTS: [usize; 2] = [2, 3];
 const NETWORK: &str = "app";
@@ -32,11 +32,9 @@ const SERVICE_PORT: u16 = 80;
 /// The API's HTTP status for a request that the managers did not answer.
 const SERVICE_UNAVAILABLE: u16 = 503;
 
-/// Time between the requests of each client.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 /// Time allowed until requests stop failing.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time allowed for any step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -51,15 +49,15 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
     let fabric = Fabric::join(lab, "", underlay, &Vec::from_iter(&hosts))?;
     let cluster = Cluster::start(lab, &options.heddle, hosts, underlay::DEVICE)?;
-    let (steady_clients, containers, addresses, servers) = Default::default();
+    let (live_clients, containers, addresses, servers) = Default::default();
     let mut scenario =
-        Scenario { lab, checks, steady_clients, fabric, cluster, containers, addresses, servers };
+        Scenario { lab, checks, live_clients, fabric, cluster, containers, addresses, servers };
     scenario.form_cluster()?;
     scenario.check_networks()?;
     scenario.check_service()?;
     scenario.check_host_failures()?;
     scenario.check_partition()?;
-    scenario.steady_clients.clear();
+    scenario.live_clients.clear();
     let containers = scenario.cluster.hosts.iter().chain(&scenario.containers);
     let switches = scenario.cluster.switches.into_iter().flatten().collect();
     Ok((scenario.checks.finish("cluster", BASELINE), RunningScenario::new(containers, switches)))
@@ -69,7 +67,7 @@ struct Scenario<'a> {
     lab: &'a Lab,
     checks: Checks,
     /// The HTTP clients on the hosts that are never killed.
-    steady_clients: Vec<Clients>,
+    live_clients: Vec<Clients>,
     fabric: Fabric,
     cluster: Cluster<'a>,
     /// One container per host, followed by those that were added later.
@@ -156,18 +154,18 @@ impl Scenario<'_> {
             Ok((true, format!("first packet after {} ms", scenario.reach(4, index)?)))
         })?;
         self.check("hosts report their convergence time", |scenario| {
-            let convergence = |key: &str| {
+            let statistic = |key: &str| {
                 let report = scenario.cluster.show(0, "cluster")?;
                 report["convergence"][key].as_u64().ok_or_else(|| Error::Shown(report.to_string()))
             };
             // The first host has measured the time to reach every container except its own.
             let remote_count = scenario.containers.len() as u64 - 1;
             scenario
-                .wait("probes of all containers", || Ok(convergence("changes")? == remote_count))?;
+                .wait("probes of all containers", || Ok(statistic("changes")? == remote_count))?;
             let [median, slowest] =
-                [convergence("median_us")?, convergence("slowest_us")?].map(Duration::from_micros);
+                [statistic("median_us")?, statistic("slowest_us")?].map(Duration::from_micros);
             let note = format!("creation to first packet: median {median:.1?}, max {slowest:.1?}");
-            Ok((convergence("unreached")? == 0, note))
+            Ok((statistic("unreached")? == 0, note))
         })
     }
 
@@ -200,7 +198,7 @@ impl Scenario<'_> {
             let elapsed = scenario.wait("responses of all backends to every client", || {
                 Ok(clients.iter().all(|client| client.outcome().served.len() == HOSTS))
             })?;
-            scenario.steady_clients = scenario.clients(&STEADY_HOSTS)?;
+            scenario.live_clients = scenario.clients(&SURVIVING_HOSTS)?;
             Ok((true, format!("every client is served by all backends after {elapsed} ms")))
         })
     }
@@ -228,7 +226,7 @@ impl Scenario<'_> {
     /// The numbers of sent and failed requests so far. A client that reaches its own backend is seen with the
     /// VIP as source, which is not a failure.
     fn request_counts(&self) -> [u64; 2] {
-        let outcomes = self.steady_clients.iter().map(Clients::outcome);
+        let outcomes = self.live_clients.iter().map(Clients::outcome);
         outcomes
             .fold([0, 0], |[sent, failed], counts| [sent + counts.sent(), failed + counts.failed])
     }
@@ -256,7 +254,7 @@ impl Scenario<'_> {
     fn restart_host(&mut self, host: usize) -> Result<(), Error> {
         self.check("the host restarts, and its containers are reachable", |scenario| {
             scenario.cluster.launch(host)?;
-            Ok((true, format!("after {} ms", scenario.reach(STEADY_HOSTS[0], host)?)))
+            Ok((true, format!("after {} ms", scenario.reach(SURVIVING_HOSTS[0], host)?)))
         })
     }
 

@@ -51,29 +51,28 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
         let topology = start(&checks, family, "heddle", [HostKind::Heddle; 2])?;
         let kernel = start(&checks, family, "kernel", [HostKind::Kernel; 2])?;
         let label = format!("over {}", family_name(family));
-        let mut overlay = Overlay { checks: &mut checks, label, topology };
+        let mut overlay = OverlayScenario { checks: &mut checks, label, topology };
         overlay.compare(options, &kernel)?;
         running = running.merge(overlay.topology.standing()).merge(kernel.standing());
     }
     for family in Family::BOTH {
         let topology = start(&checks, family, "mixed", [HostKind::Heddle, HostKind::Kernel])?;
         let label = format!("with kernel VXLAN over {}", family_name(family));
-        let mut overlay = Overlay { checks: &mut checks, label, topology };
+        let mut overlay = OverlayScenario { checks: &mut checks, label, topology };
         overlay.interoperate()?;
         running = running.merge(overlay.topology.standing());
     }
     Ok((checks.finish("overlay", BASELINE), running))
 }
 
-/// The checks of one topology.
-struct Overlay<'a> {
+struct OverlayScenario<'a> {
     checks: &'a mut Checks,
     /// The prefix of the checks' names.
     label: String,
     topology: Topology,
 }
 
-impl Overlay<'_> {
+impl OverlayScenario<'_> {
     /// Checks two heddle hosts, and compares them with two kernel VXLAN hosts.
     fn compare(&mut self, options: &Options, kernel: &Topology) -> Result<(), Error> {
         self.record([self.underlay_mode(options)?, self.container_mtu()?])?;

@@ -43,7 +43,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let mut plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
     (plan.encryption, plan.has_open) = (Some(Encryption::Agreed), true);
     let topology = Topology::start(lab, &options.heddle, plan)?;
-    let mut secure = Secure { options, topology, checks };
+    let mut secure = SecureScenario { options, topology, checks };
     secure.keys()?;
     secure.traffic()?;
     secure.attack()?;
@@ -52,13 +52,13 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     Ok((secure.checks.finish("secure", BASELINE), secure.topology.standing()))
 }
 
-struct Secure<'a> {
+struct SecureScenario<'a> {
     options: &'a Options,
     topology: Topology,
     checks: Checks,
 }
 
-impl Secure<'_> {
+impl SecureScenario<'_> {
     fn record(&mut self, rows: impl IntoIterator<Item = Row>) -> Result<(), Error> {
         self.checks.record(rows, self.topology.switches())
     }
@@ -127,7 +127,7 @@ impl Secure<'_> {
         self.record([Row::plain("underlay traffic is encrypted", passed, note)])?;
 
         // A new sequence number passes the replay check, so that the ICV is verified.
-        let alter = |mut frame: Vec<u8>| {
+        let corrupt = |mut frame: Vec<u8>| {
             frame[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].fill(0);
             frame[SEQUENCE_OFFSET] ^= 1;
             frame
@@ -140,7 +140,11 @@ impl Secure<'_> {
         let clear = clear.into_iter().filter(|frame| Tunnelled::parse(frame).is_some());
         let forgeries: [(&str, &str, Vec<_>); 3] = [
             ("replayed packets are dropped", "replayed", encrypted.clone()),
-            ("modified packets are dropped", "bad_icv", encrypted.into_iter().map(alter).collect()),
+            (
+                "modified packets are dropped",
+                "bad_icv",
+                encrypted.into_iter().map(corrupt).collect(),
+            ),
             ("cleartext packets are dropped", "cleartext", clear.map(with_encrypted_vni).collect()),
         ];
         forgeries.into_iter().try_for_each(|(check, reason, frames)| {

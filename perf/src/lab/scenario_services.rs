@@ -62,7 +62,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
         Server::start(topology.container(*member).netns(), SERVICE_PORT, &name(*member)).map(Some)
     };
     let servers = BACKENDS.iter().map(server).collect::<Result<_, _>>()?;
-    let mut services = Services { topology, checks, servers, states: ["active"; 4] };
+    let mut services = ServicesScenario { topology, checks, servers, states: ["active"; 4] };
     services.check_reachability()?;
     services.curl()?;
     services.request_rate()?;
@@ -91,7 +91,7 @@ fn service(plan: &Plan, state: impl Fn(usize) -> &'static str) -> String {
     )
 }
 
-struct Services {
+struct ServicesScenario {
     topology: Topology,
     checks: Checks,
     /// The server of each backend; `None` once it is killed.
@@ -100,7 +100,7 @@ struct Services {
     states: [&'static str; 4],
 }
 
-impl Services {
+impl ServicesScenario {
     fn record(&mut self, row: Row) -> Result<(), Error> {
         self.checks.record([row], self.topology.switches())
     }

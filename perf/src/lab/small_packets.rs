@@ -30,10 +30,10 @@ pub(super) fn compare(
     let [tester, core] = measure::default_cores()?;
     let heddle_testbed = Testbed::new(lab, heddle, "fast", core)?;
     let bare_testbed = Testbed::new(lab, heddle, "bare", core)?;
-    let mut running = Heddle { kind: VethByAfXdp, pinned: true }.start(&heddle_testbed, "")?;
+    let mut instance = Heddle { kind: VethByAfXdp, pinned: true }.start(&heddle_testbed, "")?;
     let mut baseline = BareForwarder.connect(&bare_testbed)?;
     let mut forwarders = [
-        ForwarderUnderTest::new(&heddle_testbed, &mut running)?,
+        ForwarderUnderTest::new(&heddle_testbed, &mut instance)?,
         ForwarderUnderTest::new(&bare_testbed, &mut *baseline)?,
     ];
     let (repeats, unit) = (5, Unit::MegapacketsPerSecond);
@@ -43,8 +43,8 @@ pub(super) fn compare(
     let row =
         if row.passed { annotate(row, forwarders.each_ref().map(|side| &*side.runs)) } else { row };
     forwarders.into_iter().try_for_each(|forwarder| forwarder.tester.close())?;
-    checks.record([row], [&mut running.switch])?;
-    Ok(RunningScenario::new(&heddle_testbed.containers, vec![running.switch]))
+    checks.record([row], [&mut instance.switch])?;
+    Ok(RunningScenario::new(&heddle_testbed.containers, vec![instance.switch]))
 }
 
 /// One of the two systems under test.

@@ -40,7 +40,6 @@ fn backend() -> Socket {
     socket((workload::ipv4(1), TARGET))
 }
 
-/// The network's service table.
 pub(super) fn services() -> Arc<Services> {
     let backend = Backend { socket: backend(), station: workload::mac(1), weight: 1 };
     let service = Service::new(vec![backend], Settings::of(protocol::TCP));

@@ -12,7 +12,7 @@ use super::workload::{Frames, GATEWAY, Network, VIDS, Variant, Workload, ipv4, i
 /// The first endpoint index that no frame uses. The addresses of these endpoints are in the subnets too.
 const FIRST_IDLE: u32 = 1 << 23;
 
-/// The text of the file.
+/// Generates the text of a workload's configuration file.
 pub(super) fn text(workload: &Workload) -> String {
     let Workload { network, frames, .. } = *workload;
     // A network with a parent cannot have services.
@@ -63,7 +63,7 @@ fn endpoint_tables(network: Network) -> String {
     (0..network.ports()).filter_map(table).collect()
 }
 
-/// The second trunk of [`Network::Trunks`], or the busy service of [`Network::Clients`].
+/// The TOML table of the second trunk of [`Network::Trunks`], or of the service that receives the traffic of [`Network::Clients`].
 fn trunk_or_service(network: Network) -> String {
     let ((vip, port), backend, vid) = (VIP, ipv4(1), VIDS[0]);
     match network {

@@ -124,7 +124,7 @@ impl Curves {
     }
 }
 
-/// The key of each quantity at one position of a curve.
+/// Returns a function that builds the report key of a quantity at one position of a cost curve.
 fn on_curve(table: &str, workload: &str, axis: &str, position: u32) -> impl Fn(&str) -> Key {
     let at = Some(Point { axis: axis.to_owned(), value: position.into() });
     move |quantity| Key { at: at.clone(), ..Key::new(table, workload, quantity, HEDDLE) }

@@ -39,7 +39,7 @@ const RESERVED_BUFFERS: usize = 4096;
 /// Large buffers, for GSO packets.
 const GSO_BUFFERS: usize = 512;
 
-/// Simulated nanoseconds per packet: a worker at 20 Mpps.
+/// Simulated nanoseconds per packet, which corresponds to a worker at 20 Mpps.
 const PACKET_TIME_NS: u64 = 50;
 
 /// One worker's engine, traffic source and packet memory.
@@ -96,7 +96,7 @@ impl SharedTables {
         Ok(Self { publication, fdb, connections, pools, topology })
     }
 
-    /// Creates the harness of the next worker.
+    /// Creates the benchmark harness for the next worker that has none yet.
     ///
     /// # Errors
     ///
@@ -169,7 +169,7 @@ impl Harness {
         let port = self.topology.ports[number.index()];
         let tag = self.network.tag(if self.topology.has_one_vlan { PortId(0) } else { number });
         for _ in 0..size {
-            let Some(frame) = self.free_slot() else { break };
+            let Some(frame) = self.take_free_buffer() else { break };
             let mut packet = Packet::new(frame, port);
             let endpoint = self.traffic.write(number, packet.room());
             let fits = packet.set_len(self.traffic.frame_len());
@@ -248,7 +248,7 @@ impl Harness {
         steps
     }
 
-    fn free_slot(&mut self) -> Option<Frame> {
+    fn take_free_buffer(&mut self) -> Option<Frame> {
         if self.is_gso { self.engine.pool().take(Size::Run) } else { self.slots.pop_front() }
     }
 }

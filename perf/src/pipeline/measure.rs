@@ -84,7 +84,7 @@ pub fn row(
     let packets = packets(workload, batch, cache, counts);
     let dropped_before = harness.totals().dropped;
     let mut bench =
-        Bench { harness, batch, packets, timer_overhead: timer_overhead(), allocations: 0 };
+        BatchTimer { harness, batch, packets, timer_overhead: timer_overhead(), allocations: 0 };
     bench.repeat(&mut Sweep::default());
     let meter = CpuShareMeter::start();
     let (mut cycles, mut cycles_with_io, mut longest) = (Vec::new(), Vec::new(), 0);
@@ -137,7 +137,7 @@ fn packets(workload: &Workload, batch: usize, cache: Cache, counts: SampleCounts
     }
 }
 
-struct Bench<'a> {
+struct BatchTimer<'a> {
     harness: &'a mut Harness,
     batch: usize,
     packets: usize,
@@ -146,7 +146,7 @@ struct Bench<'a> {
     allocations: u64,
 }
 
-impl Bench<'_> {
+impl BatchTimer<'_> {
     /// Measures one repeat. Returns the pipeline's cycles per packet, and the cycles of the slowest batch.
     fn repeat(&mut self, sweep: &mut Sweep) -> (f64, u64) {
         let (mut cycles, mut longest) = (0, 0);

@@ -101,15 +101,9 @@ pub enum Error {
     #[error("this binary's global allocator is not dataplane::alloc::Counting")]
     NotCounting,
     #[error("can't pin to core {core}: {source}")]
-    Pin {
-        core: usize,
-        source: rustix::io::Errno,
-    },
+    Pin { core: usize, source: rustix::io::Errno },
     #[error("{workload}: {dropped} frames were dropped")]
-    Lossy {
-        workload: &'static str,
-        dropped: u64,
-    },
+    Lossy { workload: &'static str, dropped: u64 },
     #[error("no packet memory for worker {0}")]
     NoWorker(WorkerId),
     #[error(transparent)]
@@ -125,25 +119,13 @@ pub enum Error {
     #[error("a measuring thread ended early")]
     ThreadEnded,
     #[error("{call}: {source}")]
-    System {
-        call: &'static str,
-        source: io::Error,
-    },
+    System { call: &'static str, source: io::Error },
     #[error("{}: {source}", path.display())]
-    File {
-        path: PathBuf,
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     #[error("{}: {source}", path.display())]
-    Counts {
-        path: PathBuf,
-        source: serde_json::Error,
-    },
+    Counts { path: PathBuf, source: serde_json::Error },
     #[error("callgrind on {workload} failed:\n{log}")]
-    Callgrind {
-        workload: &'static str,
-        log: String,
-    },
+    Callgrind { workload: &'static str, log: String },
 }
 
 impl Error {

@@ -166,7 +166,7 @@ impl Report {
 impl Row {
     fn cells(&self, cycles_per_ns: f64) -> [String; HEADINGS.len()] {
         let with_io = self.clocks_with_ends.iter().map(|io| format!("{:.1}", io.spread.median));
-        let mark = if self.conditions.undisturbed() { "" } else { " DISTURBED" };
+        let disturbed_suffix = if self.conditions.undisturbed() { "" } else { " DISTURBED" };
         [
             self.workload.to_owned(),
             self.cache.to_string(),
@@ -175,7 +175,7 @@ impl Row {
             format!("{:.1}", self.clocks.spread.median / cycles_per_ns),
             with_io.collect(),
             format!("{:.0}", self.allocations),
-            format!("{:.3}{mark}", self.conditions.share),
+            format!("{:.3}{disturbed_suffix}", self.conditions.share),
             format!("{:.0}", self.conditions.longest_gap_us),
         ]
     }

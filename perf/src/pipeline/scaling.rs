@@ -98,11 +98,11 @@ fn run_worker(harness: &mut Harness, packets: usize) -> Run {
 impl fmt::Display for Scaling {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { workload, one_mpps, two_mpps, ratio, share } = self;
-        let mark = if self.undisturbed() { "" } else { " DISTURBED" };
+        let disturbed_suffix = if self.undisturbed() { "" } else { " DISTURBED" };
         writeln!(
             f,
             "Two workers, {workload}, generator and sink on the workers' own cores: {} Mpps \
-             against {} Mpps with one: speed-up {:.2}, CPU share {:.3}{mark}",
+             against {} Mpps with one: speed-up {:.2}, CPU share {:.3}{disturbed_suffix}",
             two_mpps.spread, one_mpps.spread, ratio.spread, share.spread.median
         )
     }

@@ -33,7 +33,7 @@ pub(super) struct Topology {
 }
 
 impl Topology {
-    /// The topology of [`Network::tables`].
+    /// The network and port IDs in the tables that [`Network::tables`] builds.
     pub(super) fn of(network: Network) -> Self {
         let ports = (0..network.ports()).map(PortId).collect();
         Self { segment: SEGMENT, gateway_mac: GATEWAY_MAC, ports, has_one_vlan: false }

@@ -38,7 +38,6 @@ pub struct Traffic {
     /// A frame that is complete except for its addresses.
     template: Vec<u8>,
     random: Random,
-    /// The number of frames generated.
     frame_count: u32,
 }
 

@@ -58,12 +58,12 @@ pub enum Network {
     /// VXLAN encapsulation from one local endpoint to this many on one peer. The underlay is IPv4 without UDP
     /// checksums, and anti-spoofing is on.
     Encap(u32),
-    /// As `Encap`, with frames from the peer.
+    /// VXLAN decapsulation: the reverse direction of `Encap`, with frames from the peer.
     Decap(u32),
     /// ESP encryption from one local endpoint to one on each of this many peers, with AES-128-GCM and extended
     /// sequence numbers.
     Seal(u16),
-    /// As `Seal`, with frames from the peers.
+    /// ESP decryption: the reverse direction of `Seal`, with frames from the peers.
     Open(u16),
     /// This many connections from clients behind one port to a service with one backend behind another. Packets
     /// flow in both directions.

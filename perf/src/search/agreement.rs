@@ -18,7 +18,7 @@ fn matches_mlrsearch_at_a_sharp_capacity() {
 }
 
 #[test]
-fn matches_mlrsearch_on_a_soft_knee() {
+fn matches_mlrsearch_when_loss_rises_gradually_with_load() {
     let [no_drop, partial] =
         assert_agreement(&SimulatedDevice { knee: 1e6, ..SimulatedDevice::with_hard_limit(8e6) });
     assert!(partial / no_drop > 7.9, "{no_drop} and {partial}");

@@ -85,10 +85,7 @@ pub struct Throughput {
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error<E> {
     #[error("invalid load range: {min_load} to {max_load} packets per second")]
-    BadLoads {
-        min_load: f64,
-        max_load: f64,
-    },
+    BadLoads { min_load: f64, max_load: f64 },
     #[error(
         "invalid goal: ratios and width must be below 1, and initial trial <= final trial <= \
          duration sum: {0:?}"
@@ -100,7 +97,6 @@ pub enum Error<E> {
     Device(#[source] E),
 }
 
-/// The state of a running search.
 struct Run<'a, D> {
     search: &'a Search,
     device: &'a mut D,
@@ -125,12 +121,12 @@ impl Search {
         self.check()?;
         let mut run =
             Run { search: self, device, trials: Trials::default(), trial_time: Duration::ZERO };
-        let mut starts = vec![run.max_forwarding_rate()?; self.goals.len()];
+        let mut initial_loads = vec![run.max_forwarding_rate()?; self.goals.len()];
         for stage in 0..Goal::STAGES {
             let goals: Vec<Goal> = self.goals.iter().map(|goal| goal.stage(stage)).collect();
-            run.run_stage(&goals, &starts)?;
+            run.run_stage(&goals, &initial_loads)?;
             let lower = goals.iter().map(|goal| run.trials.bounds(goal).lower);
-            starts = lower.map(|load| load.unwrap_or(self.min_load)).collect();
+            initial_loads = lower.map(|load| load.unwrap_or(self.min_load)).collect();
         }
         Ok(self.goals.iter().map(|goal| run.trials.throughput(goal)).collect())
     }
@@ -178,8 +174,8 @@ impl<D: Device> Run<'_, D> {
     }
 
     /// Runs trials until no goal needs another.
-    fn run_stage(&mut self, goals: &[Goal], starts: &[f64]) -> Result<(), Error<D::Error>> {
-        while let Some((load, duration)) = self.next_trial(goals, starts) {
+    fn run_stage(&mut self, goals: &[Goal], initial_loads: &[f64]) -> Result<(), Error<D::Error>> {
+        while let Some((load, duration)) = self.next_trial(goals, initial_loads) {
             self.trial(load, duration)?;
         }
         Ok(())
@@ -187,8 +183,8 @@ impl<D: Device> Run<'_, D> {
 
     /// The load and duration of the next trial for the first unfinished goal. A later goal's trials can
     /// invalidate a bound of an earlier goal, which is then resumed.
-    fn next_trial(&self, goals: &[Goal], starts: &[f64]) -> Option<(f64, Duration)> {
-        goals.iter().zip(starts).find_map(|(goal, &start)| {
+    fn next_trial(&self, goals: &[Goal], initial_loads: &[f64]) -> Option<(f64, Duration)> {
+        goals.iter().zip(initial_loads).find_map(|(goal, &start)| {
             let load = self.search.next_load(goal, start, self.trials.bounds(goal))?;
             Some((load, goal.final_trial))
         })

@@ -40,9 +40,9 @@ impl SimulatedDevice {
     }
 
     fn lost_per_second(&mut self, load: f64) -> f64 {
-        let beyond_knee = (load.min(self.capacity) - self.knee).max(0.0);
+        let load_above_knee = (load.min(self.capacity) - self.knee).max(0.0);
         let severity =
-            if beyond_knee > 0.0 { beyond_knee / (self.capacity - self.knee) } else { 0.0 };
+            if load_above_knee > 0.0 { load_above_knee / (self.capacity - self.knee) } else { 0.0 };
         let soft_loss = load * SOFT_LOSS * severity.powi(2);
         let noise =
             if self.random.below(100) < self.noise_percent { load * NOISE_LOSS } else { 0.0 };

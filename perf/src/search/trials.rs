@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::{Goal, Throughput};
 
-/// The result of one trial.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct TrialResult {
     /// In packets per second.
@@ -162,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_bound_above_an_upper_one_is_not_relevant() {
+    fn passing_load_above_a_failing_load_is_not_the_lower_bound() {
         let mut trials = Trials::default();
         for (load, loss_ratio) in [(4e6, 0.0), (1e6, 0.0), (3e6, 0.1), (2e6, 0.0), (5e6, 0.1)] {
             trials.add(trial_result(load, 60, loss_ratio));

@@ -51,14 +51,14 @@ impl Generator {
     /// The same `seed` gives the same frames.
     pub fn new(seed: u64) -> Self {
         let (random, templates) = (Random::new(seed), templates::all());
-        let remote_frames = templates::remote();
+        let remote_frames = templates::remote_frames();
         Self { random, templates, remote_frames, esp_sequence: 0, service_frames: 0 }
     }
 
     /// Generates a frame.
     pub fn next_frame(&mut self) -> InputFrame {
         if self.random.below(6) == 0 {
-            return self.tunneled();
+            return self.tunnel_frame();
         }
         if self.random.below(16) == 0 {
             return self.service_frame();
@@ -84,7 +84,7 @@ impl Generator {
     }
 
     /// A tunnel packet on the underlay. Its inner frame and its outer headers are mutated independently.
-    fn tunneled(&mut self) -> InputFrame {
+    fn tunnel_frame(&mut self) -> InputFrame {
         let random = &mut self.random;
         let mut inner = self.remote_frames[random.below(self.remote_frames.len())].clone();
         random.choose(MUTATIONS)(random, &mut inner);
@@ -98,7 +98,7 @@ impl Generator {
             self.esp_sequence = self.esp_sequence.wrapping_add(random.choose(&[0, 1, 1, 1, 1, 67]));
             let sequence =
                 if random.below(16) == 0 { self.esp_sequence / 2 } else { self.esp_sequence };
-            frame = templates::seal(sequence, &frame);
+            frame = templates::encrypt_esp(sequence, &frame);
         }
         random.choose(MUTATIONS)(random, &mut frame);
         let header = vnet::Header::from_offload(Offload::PLAIN, &frame);
@@ -150,7 +150,7 @@ fn set_ecn(random: &mut Random, frame: &mut [u8]) {
 
 fn keep_unchanged(_: &mut Random, _: &mut Vec<u8>) {}
 
-/// Gives learning ports new MAC addresses to learn.
+/// Changes the source MAC address, so that ports with MAC learning see new addresses.
 fn change_source_mac(random: &mut Random, frame: &mut Vec<u8>) {
     if let Some(source) = frame.get_mut(6..12) {
         source.copy_from_slice(&mac(random.byte()).0);

@@ -33,7 +33,7 @@ pub struct InputFrame {
     pub frame: Vec<u8>,
 }
 
-/// The bytes before each frame in a script: port, seconds, length and virtio-net header.
+/// The length of the header before each frame in a fuzz input: port, seconds, length and virtio-net header.
 const RECORD_HEADER_LEN: usize = 4 + vnet::HEADER_LEN;
 
 impl InputFrame {
@@ -46,7 +46,7 @@ impl InputFrame {
         script.extend(&self.frame);
     }
 
-    /// Parses a script. Any input is valid: port numbers wrap around, and the last frame may be truncated.
+    /// Parses a fuzz input into frames. Any input is valid: port numbers wrap around, and the last frame may be truncated.
     pub fn read(mut script: &[u8]) -> Vec<Self> {
         let mut inputs = Vec::new();
         while let Some((record, rest)) = script.split_at_checked(RECORD_HEADER_LEN) {

@@ -292,11 +292,12 @@ impl TestSwitch {
         }
         self.now = Nanos(self.now.0.wrapping_add(u64::from(seconds) * Nanos::SECOND.0));
         let (tables, tick) = (self.tables.current(), self.now.tick());
-        let retired = self.sweeper.sweep(self.sweeper.buckets(), |row| tables.remembers(row, tick));
+        let expired_entries =
+            self.sweeper.sweep(self.sweeper.buckets(), |row| tables.remembers(row, tick));
         let generation = self.tables.advance();
         self.engine.pipeline().begin(self.now);
         assert!(self.tables.quiesced(generation), "the worker is between two batches");
-        self.sweeper.recycle(retired);
+        self.sweeper.recycle(expired_entries);
     }
 }
 

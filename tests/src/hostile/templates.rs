@@ -32,7 +32,7 @@ pub(super) fn all() -> Vec<Template> {
     let mut templates = Vec::new();
     for destination in [mac(1).0, GATEWAY.0, [0xff; 6], mac(77).0] {
         templates.extend(plain(&[datagrams((0, 10), destination, &[0, 1, 67, 1_472])]));
-        templates.extend(plain(&[echoes(destination)]));
+        templates.extend(plain(&[echo_requests(destination)]));
     }
     templates.extend(plain(&[arp(), neighbour_discovery(), extension_headers()]));
     templates.extend([mac(1).0, mac(2).0, [0xff; 6]].into_iter().flat_map(gso_packets));
@@ -57,7 +57,7 @@ fn datagrams((port, host): (u8, u8), destination: [u8; 6], lengths: &[usize]) ->
     lengths.iter().flat_map(frames).collect()
 }
 
-fn echoes(destination: [u8; 6]) -> Vec<Vec<u8>> {
+fn echo_requests(destination: [u8; 6]) -> Vec<Vec<u8>> {
     let frames = |payload: Vec<u8>| {
         let v4 = ethernet(destination).ipv4(V4, V4_GATEWAY, 64).icmpv4_echo_request(1, 2);
         let v6 = ethernet(destination).ipv6(v6(10), v6(1), 64).icmpv6_echo_request(1, 2);
@@ -166,7 +166,7 @@ fn multicast() -> Vec<Vec<u8>> {
 }
 
 /// Frames from the first peer's endpoint: to a local endpoint, to the other peer's, and broadcast.
-pub(super) fn remote() -> Vec<Vec<u8>> {
+pub(super) fn remote_frames() -> Vec<Vec<u8>> {
     let [sender, receiver] = REMOTES;
     let datagrams_to = |destination| datagrams((sender, sender), destination, &[0, 67, 1_400]);
     let mut frames = [mac(1).0, mac(receiver).0, [0xff; 6]].map(datagrams_to).concat();
@@ -226,13 +226,13 @@ pub(super) enum SegmentKind {
     Response,
 }
 
-/// The first peer's key.
+/// The ESP key of the first peer.
 pub(super) fn key() -> Key {
     Key::new(Cipher::Aes128Gcm, &[7; 16], [6, 7, 2, 5]).expect("sixteen bytes")
 }
 
 /// Encrypts the IP payload of `frame` as ESP (RFC 4303). The upper half of the extended sequence number is zero.
-pub(super) fn seal(number: u32, frame: &[u8]) -> Vec<u8> {
+pub(super) fn encrypt_esp(number: u32, frame: &[u8]) -> Vec<u8> {
     let (headers, payload) = frame.split_at(34);
     let mut body = payload.to_vec();
     let padding = (payload.len() + 2).wrapping_neg() % 4;

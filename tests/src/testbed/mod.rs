@@ -57,7 +57,7 @@ pub enum Exit {
 }
 
 impl Testbed<()> {
-    /// A testbed without namespaces.
+    /// Creates a testbed that has no namespaces yet.
     pub fn empty() -> Self {
         Self::with_lock(Some(TestLock::acquire()))
     }

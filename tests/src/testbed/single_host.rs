@@ -69,7 +69,7 @@ impl Testbed {
         bed
     }
 
-    /// The current plan.
+    /// The description of the host's current configuration.
     pub fn plan(&self) -> &Plan {
         &self.topology.plan
     }
@@ -116,7 +116,7 @@ impl Testbed {
         eventually(&format!("the log has `{text}`"), find)
     }
 
-    /// The endpoints of traffic between two ports.
+    /// The client's and the server's namespace, and the server's address, for traffic between two ports.
     pub fn pair(&self, client: &str, server: &str, family: Family) -> Pair<'_> {
         let address = self.address(server, family);
         Pair { client: self.netns(client), server: self.netns(server), address }
@@ -166,7 +166,7 @@ impl Testbed {
         self.wait_until_running();
     }
 
-    /// Starts heddle with another plan.
+    /// Starts heddle with the configuration that `plan` describes.
     pub fn launch_with(&mut self, plan: Plan) {
         self.topology.plan = plan;
         self.create_containers();

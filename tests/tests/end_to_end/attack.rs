@@ -19,7 +19,7 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
     let limits = format!("limits = {{ rate = [\"1Gbps\", \"{LIMIT_PPS}pps\"] }}");
     let bed = Testbed::start(Plan::pair("").port("x", &limits));
     let injector = Injector::open(bed.netns("x"), DEVICE).unwrap();
-    for (name, frames) in floods(&bed) {
+    for (name, frames) in flood_frames(&bed) {
         let started = Instant::now();
         let (admitted_frames, dropped_before) = (bed.port("x").rx_packets, bed.drops("over_limit"));
         let flood = || frames.iter().for_each(|frame| injector.send(frame));
@@ -68,7 +68,7 @@ fn run_during<T: Send>(background: impl Fn(), work: impl FnOnce() -> T + Send) -
 }
 
 /// The frames that container `x` floods, each set with a name.
-fn floods(bed: &Testbed) -> Vec<(&'static str, Vec<Vec<u8>>)> {
+fn flood_frames(bed: &Testbed) -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let address = |port| bed.address(port, Family::V4);
     let gateway = bed.plan().gateway(1, Family::V4);
     let resolve_mac = |ip| {

@@ -6,7 +6,6 @@ use tests::prelude::*;
 
 const ALL_PORTS: &[&str] = &["all"];
 
-/// A running `heddle capture`.
 struct Capture {
     child: KillOnDrop,
     file: PathBuf,

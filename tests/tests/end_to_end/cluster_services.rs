@@ -209,7 +209,7 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
 }
 
 #[test]
-fn a_host_without_endpoints_avoids_a_tunnel_that_never_worked() {
+fn a_host_without_endpoints_avoids_backends_behind_a_tunnel_that_never_worked() {
     let cluster = Cluster::form();
     cluster.block(1, 2, "udp dport 4789");
     cluster.deploy("", 2);

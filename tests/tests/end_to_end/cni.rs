@@ -7,7 +7,7 @@ use tests::prelude::*;
 
 use super::limits::assert_limited;
 
-const NOWHERE: &str = "/run/netns/nowhere";
+const MISSING_NETNS: &str = "/run/netns/nowhere";
 
 /// A CNI network configuration, with additional keys.
 fn config(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
@@ -77,7 +77,7 @@ fn add_check_and_del_manage_the_endpoints_of_containers() {
 
     assert_eq!(runtime.run("DEL", &pod_b, &config), Ok(Value::Null));
     // DEL succeeds even if the endpoint or the namespace is already gone.
-    for netns in [pod_a.path(), pod_a.path(), NOWHERE] {
+    for netns in [pod_a.path(), pod_a.path(), MISSING_NETNS] {
         let variables = Runtime::variables("DEL", pod_a.netns_name(), netns, DEVICE);
         assert_eq!(runtime.call(&variables, &config), Ok(Value::Null));
     }
@@ -118,23 +118,24 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     runtime.run("ADD", &client, &with_runtime_config(&json!({}))).unwrap();
     assert_eq!(client.exec("dig +short @10.66.0.1 front"), "10.66.0.77\n");
 
-    let late = bed.add_namespace("late");
-    let add =
-        |runtime_config: Value| runtime.run("ADD", &late, &with_runtime_config(&runtime_config));
+    let late_pod = bed.add_namespace("late");
+    let add = |runtime_config: Value| {
+        runtime.run("ADD", &late_pod, &with_runtime_config(&runtime_config))
+    };
     let low_rate = json!({ "bandwidth": { "ingressRate": 67 } });
     assert_error(add(low_rate.clone()), 100, &["67bps"]);
-    assert_eq!(runtime.run("DEL", &late, &with_runtime_config(&low_rate)), Ok(Value::Null));
+    assert_eq!(runtime.run("DEL", &late_pod, &with_runtime_config(&low_rate)), Ok(Value::Null));
     assert_error(add(json!({ "ips": ["10.67.0.1"] })), 100, &["10.67.0.1"]);
     let mut mappings = runtime_config["portMappings"].clone();
     assert_error(add(json!({ "portMappings": mappings })), 100, &["8080"]);
     mappings[0]["hostIP"] = "224.0.0.1".into();
     assert_error(add(json!({ "portMappings": mappings })), 2, &["224.0.0.1"]);
     // The first service is created before the second is refused, and must be removed again.
-    let partly_taken = json!([
+    let clashing_ports = json!([
         { "hostPort": 8067, "containerPort": 80 },
         { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
     ]);
-    assert_error(add(json!({ "portMappings": partly_taken })), 100, &["8080"]);
+    assert_error(add(json!({ "portMappings": clashing_ports })), 100, &["8080"]);
     let listing = bed.on(0).run("show services");
     assert!(listing.contains(":8080") && !listing.contains(":8067"), "{listing}");
     // The failed ADDs have left nothing behind, and a released address can be reused at once.
@@ -296,7 +297,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
         assert_eq!(outcome, Ok(Value::Null));
     }
     assert!(!client.exec("ip link").contains("eth0"));
-    assert_error(&["setup", NOWHERE], &client_request, NOWHERE);
+    assert_error(&["setup", MISSING_NETNS], &client_request, MISSING_NETNS);
 
     // After a reboot, no teardown runs for old containers. Their ports are freed when their namespaces are gone.
     assert_error(&["setup", client.path()], &container("client", ports.clone()), "8080");
@@ -305,7 +306,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     let internal = merged(network.clone(), json!({ "internal": true }));
     assert_error(&["create"], &internal, "`internal` is false, not true");
     let late_request = container("late", json!({ "network": internal }));
-    assert_error(&["setup", NOWHERE], &late_request, "`internal` is false, not true");
+    assert_error(&["setup", MISSING_NETNS], &late_request, "`internal` is false, not true");
     assert_error(&["create"], &podman_network(&bed, json!({ "mtu": "1300" })), "1400, not 1300");
 }
 

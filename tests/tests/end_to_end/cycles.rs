@@ -5,7 +5,7 @@
 use model::store::Store;
 use tests::prelude::*;
 
-/// Cycles before the baseline is taken, in which one-time allocations happen.
+/// Add-and-remove cycles that run before resource use is first sampled, so that one-time allocations do not count as leaks.
 const WARM_UP_CYCLES: usize = 2;
 
 /// The tolerance for private memory, because the allocator need not return what is freed.
@@ -52,7 +52,7 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
 
 /// `a` and `b` are TAPs, so that workers forward their flow.
 fn background_plan() -> Plan {
-    Plan::pair("").all_of(Kind::Tap).host("workers = [0, 1]").port("c", "").port("d", "")
+    Plan::pair("").with_all_ports_as(Kind::Tap).host("workers = [0, 1]").port("c", "").port("d", "")
 }
 
 /// A port that is added and removed in each cycle.

@@ -44,7 +44,9 @@ fn a_device_mtu_below_the_network_mtu_is_reported() {
         // An MTU that is too small at the start is reported too.
         bed.set_mtu("b", 1279);
         bed.restart(Exit::Stopped);
-        wait_until("the port reports its MTU", || reason(&bed).starts_with("its MTU is 1279"));
+        wait_until("the port reports its MTU", || {
+            port_problem(&bed).starts_with("its MTU is 1279")
+        });
     }
 }
 
@@ -58,7 +60,7 @@ fn a_renamed_device_is_released_until_it_has_its_name_again() {
             |name: &str| netns.with_netlink(|netlink| netlink.rename(switch_end.index, name));
         rename("renamed");
         wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
-        assert_eq!(reason(&bed), format!("there is no device `{}` here", switch_end.name));
+        assert_eq!(port_problem(&bed), format!("there is no device `{}` here", switch_end.name));
         assert!(bed.log().contains("its device was renamed"));
         let program = netns.with_netlink(|netlink| netlink.xdp(switch_end.index));
         assert_eq!(program, None, "the device is returned to the host");
@@ -96,7 +98,7 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
         bed.stop(Exit::Killed);
         let foreign_socket = ForeignSocket::take(&netns, switch_end.index);
         bed.launch();
-        wait_until("the port is waiting", || reason(&bed).contains("queue 0"));
+        wait_until("the port is waiting", || port_problem(&bed).contains("queue 0"));
         let lost_pings = || pings.count(|has_reply| !has_reply);
         let before = lost_pings();
         wait_until("heddle has had time to retry", || lost_pings() > before + 6);
@@ -245,7 +247,7 @@ fn switch_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
 }
 
 /// Why port `b` is waiting or impaired.
-fn reason(bed: &Testbed) -> String {
+fn port_problem(bed: &Testbed) -> String {
     bed.port("b").reason.unwrap_or_default()
 }
 
@@ -284,7 +286,7 @@ fn assert_idle(bed: &mut Testbed, kind: Kind, reopen_count: usize) {
 #[test]
 fn a_partly_configured_veth_is_recreated_after_a_crash() {
     for kind in [Kind::VethPacket, Kind::VethXdp] {
-        let mut bed = Testbed::start(Plan::pair("").all_of(kind));
+        let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
         bed.stop(Exit::Killed);
         // Simulates a crash after heddle created the veth, and before it set the aliases of its ends.
         let container_end = bed.link("b").expect("heddle's device");
@@ -305,7 +307,7 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
 /// XDP cannot see an out-of-band VLAN tag, so such a frame would be taken for one of another VLAN.
 #[test]
 fn vlan_tag_offload_is_disabled_on_af_xdp_veths() {
-    let bed = Testbed::start(Plan::pair("").all_of(Kind::VethXdp));
+    let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethXdp));
     for port in ["a", "b"] {
         assert!(TAG_INSERTION.iter().all(|name| !bed.netns(port).has_feature(DEVICE, name)));
     }

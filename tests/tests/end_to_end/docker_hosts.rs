@@ -84,7 +84,7 @@ fn check_names_in_diagnostics(host: &Machine) {
     host.run("tmux send-keys q");
 }
 
-/// Networks with different names, and networks without ranges.
+/// Checks Docker networks that have different names on the two hosts, and networks without `--ip-range`.
 fn check_separate_networks(hosts: &[Machine; 2]) {
     for (number, host) in hosts.iter().enumerate() {
         let range = format!("--ip-range 10.73.0.{}/25", number * 128);

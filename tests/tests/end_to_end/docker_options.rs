@@ -30,7 +30,7 @@ fn check_device_names(engine: &Engine) {
         engine.run(&["run", "--rm", "--network", &network, "busybox", "ip", "route"])
     });
     assert_contains(&db_routes, "dev db0");
-    // The default device name depends on the engine's version.
+    // Whether the device gets the requested name `uplink` depends on the engine's version.
     assert!(routes.contains("dev uplink") || routes.contains("dev eth0"), "{routes}");
     engine.run("network rm own");
 }
@@ -57,12 +57,12 @@ fn observe_container(bed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> S
     engine.server("server", "own", &["--publish", "8080:80"]);
     let host = bed.host(0).netns();
     eventually("the port is published", || connect(host, ("127.0.0.2", 8080)).ok());
-    let is_on_others = connect(host, ("127.0.0.1", 8080)).is_ok();
+    let listens_on_other_addresses = connect(host, ("127.0.0.1", 8080)).is_ok();
     let script = "ip route; cat /sys/class/net/lan0/mtu";
     let settings = engine.run(&["exec", "server", "sh", "-c", script]);
     engine.run("rm --force server");
     engine.run("network rm own");
-    format!("{settings}\npublished on other addresses: {is_on_others}")
+    format!("{settings}\npublished on other addresses: {listens_on_other_addresses}")
 }
 
 fn routes_with_a_router(engine: &Engine, driver: &str) -> String {

@@ -221,7 +221,7 @@ fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
 }
 
 #[test]
-fn firewall_advice_preserves_drop_rules_and_names_those_for_the_shared_link() {
+fn doctor_reports_drop_rules_for_a_subnet_and_for_the_egress_device() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(OWN_FIREWALL_AND_SERVICE));
     setup.bed.host(0).exec("iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
     setup.bed.host(0).exec("iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
@@ -236,7 +236,7 @@ fn firewall_advice_preserves_drop_rules_and_names_those_for_the_shared_link() {
 }
 
 #[test]
-fn the_rules_of_a_kubelet_and_of_an_administrator_cause_no_alarm() {
+fn harmless_firewall_rules_of_a_kubelet_and_an_administrator_cause_no_warning() {
     let tables = OWN_FIREWALL_AND_SERVICE.replace("own", "auto");
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(&tables));
     for rule in [
@@ -249,8 +249,8 @@ fn the_rules_of_a_kubelet_and_of_an_administrator_cause_no_alarm() {
     }
     let checks = setup.doctor().checks;
     let firewall: Vec<_> = checks.iter().filter(|check| check.check == "firewall").collect();
-    let is_quiet = |check: &&Check| check.status == Passed && check.fix.is_none();
-    assert!(firewall.len() > 2 && firewall.iter().all(is_quiet), "{firewall:#?}");
+    let passed_without_advice = |check: &&Check| check.status == Passed && check.fix.is_none();
+    assert!(firewall.len() > 2 && firewall.iter().all(passed_without_advice), "{firewall:#?}");
 }
 
 #[test]

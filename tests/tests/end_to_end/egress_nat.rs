@@ -28,10 +28,11 @@ fn create_bridge(bed: &Testbed, name: &str, subnets: &[&str]) {
 fn egress_traffic_is_masqueraded_to_the_host_address() {
     let (bed, remote) = start(Plan::pair(""));
     create_bridge(&bed, "twin", &["10.200.1.0/24", "fd00:200:1::/64"]);
-    let twin_ips = Plan::addresses_of(1, 2);
-    let twin = bed.add_endpoint("twin", "t", json!({ "kind": "tap", "address": twin_ips }));
+    let duplicate_ips = Plan::addresses_of(1, 2);
+    let same_address_container =
+        bed.add_endpoint("twin", "t", json!({ "kind": "tap", "address": duplicate_ips }));
     for (host_ip, address) in HOST.into_iter().zip(OUTSIDE) {
-        for container in [bed.container("a"), bed.container("b"), &twin] {
+        for container in [bed.container("a"), bed.container("b"), &same_address_container] {
             // IPv6 addresses on the path are tentative at first.
             container.wait_for_ping(ip(address));
             // Echo requests of this size are fragmented.
@@ -45,7 +46,7 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
         transfer(&pair, 2, 16 << 20, Direction::ClientSends);
     }
     // The outside host cannot open a flow to a container.
-    assert!(remote.ping(twin_ips[0], 1, 56).lost() > 0);
+    assert!(remote.ping(duplicate_ips[0], 1, 56).lost() > 0);
 }
 
 pub(crate) const HTTP_PORT: u16 = 8067;

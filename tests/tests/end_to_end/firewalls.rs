@@ -140,7 +140,7 @@ fn allow_rules_are_removed_when_disabled_or_without_networks() {
 
     bed.reload(plan("auto"));
     wait_for_traffic(&bed, &remote);
-    // The next process removes the rules of this one.
+    // The next heddle process removes the firewall rules that this process has added.
     for next in [plan("off"), Plan::new()] {
         bed.stop(Exit::Killed);
         bed.launch_with(next);
@@ -180,7 +180,7 @@ fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
     assert_eq!(log_lines(&bed, "change that rule").len(), 1);
 }
 
-/// `docker_bridge::firewall` covers the published ports of single containers.
+/// This test covers a service with several backends. The published ports of single containers are tested in `docker_bridge::firewall`.
 #[test]
 fn rules_match_a_balanced_service_by_its_vip_and_target_port() {
     let (mut bed, remote) = set_up_host();
@@ -256,7 +256,7 @@ test_cases! {
     forwarding_works_if_docker_starts_after_heddle: check_beside_docker(false),
 }
 
-/// Docker sets its DROP policy only if it is the one that enables forwarding.
+/// Docker sets the FORWARD chain's policy to DROP only if Docker itself enables IP forwarding.
 fn check_beside_docker(docker_is_first: bool) {
     let mut bed = Testbed::start(overlay_hosts(&[1]));
     bed.on(0).run("stop --detach");
@@ -302,7 +302,7 @@ fn check_beside_docker(docker_is_first: bool) {
 }
 
 #[test]
-fn the_ruleset_loads_again_whatever_the_device_is_called() {
+fn the_saved_ruleset_reloads_even_if_the_device_name_has_special_characters() {
     let bed = Testbed::start(plan("own\"\ndevice = '1a\"b;c'\n#"));
     let ruleset = eventually("the table is installed", || {
         Some(bed.host().sh("nft list ruleset")).filter(|text| text.contains("masquerade"))

@@ -65,8 +65,8 @@ fn a_gateway_is_removed_and_recreated_with_its_network() {
 fn assert_every_syn_is_reset(bed: &Testbed, port: &str, gateway: IpAddr) {
     assert_refused(bed, port, gateway);
     let count = |name| bed.netns(port).snmp_counter("Tcp:", name);
-    let is_balanced = || count("InSegs") == count("OutSegs") + count("RetransSegs");
-    wait_until("there is a reset for every SYN", is_balanced);
+    let every_segment_was_answered = || count("InSegs") == count("OutSegs") + count("RetransSegs");
+    wait_until("there is a reset for every SYN", every_segment_was_answered);
 }
 
 #[track_caller]

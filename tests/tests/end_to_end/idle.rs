@@ -28,7 +28,7 @@ fn an_idle_switch_uses_almost_no_cpu() {
 fn a_sleeping_worker_wakes_for_every_packet() {
     const ROUNDS: usize = 67;
     const IDLE_TIME: Duration = Duration::from_millis(50);
-    let bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
+    let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
     let pair = bed.pair("a", "b", Family::V4);
     let server = pair.server.bind_udp((pair.address, 0));
     let client = pair.client.connect_udp(server.local_addr().unwrap(), TIMEOUT);

@@ -60,7 +60,6 @@ fn a_new_lab_removes_the_leftovers_of_a_killed_lab() {
     assert_nothing_is_left(&next_lab.prefix);
 }
 
-/// A running `heddle lab`.
 struct Lab {
     child: Child,
     /// The prefix of the names of its namespaces and files.

@@ -2,10 +2,10 @@
 
 use tests::prelude::*;
 
-const SHIM: &str = "shim";
+const HOST_MACVLAN: &str = "shim";
 /// The last address bytes of the host's macvlan device, and of another host on the LAN.
-const HOST_BYTE: u8 = 201;
-const LAN_HOST_BYTE: u8 = 202;
+const HOST_LAST_OCTET: u8 = 201;
+const LAN_HOST_LAST_OCTET: u8 = 202;
 const PORT: u16 = 6767;
 
 #[test]
@@ -24,12 +24,12 @@ fn the_host_reaches_endpoints_through_workers() {
 fn tc_filters_exist_only_while_the_parent_has_a_macvlan_device() {
     let (mut bed, _lan_host) = start(Kind::Tap, "af_packet");
     wait_for_filters(&bed, true);
-    bed.host().sh(&format!("ip link delete {SHIM}"));
+    bed.host().sh(&format!("ip link delete {HOST_MACVLAN}"));
     wait_for_filters(&bed, false);
-    add_shim(&bed);
+    add_host_macvlan(&bed);
     wait_for_filters(&bed, true);
     bed.stop(Exit::Killed);
-    bed.host().sh(&format!("ip link set {SHIM} type macvlan mode private"));
+    bed.host().sh(&format!("ip link set {HOST_MACVLAN} type macvlan mode private"));
     bed.launch();
     wait_for_filters(&bed, false);
 }
@@ -52,8 +52,10 @@ fn check_reachability(kind: Kind) -> Testbed {
     let on_wire = || DeviceCounters::of(&lan_host, WIRE).rx_bytes;
     let before = on_wire();
     for family in Family::BOTH {
-        let directions =
-            [(host, bed.address("a", family)), (endpoint, Plan::address_of(1, HOST_BYTE, family))];
+        let directions = [
+            (host, bed.address("a", family)),
+            (endpoint, Plan::address_of(1, HOST_LAST_OCTET, family)),
+        ];
         for (client, server) in directions {
             // Each side has to resolve the other.
             for side in [bed.host(), bed.container("a")] {
@@ -93,15 +95,15 @@ fn check_broadcasts(members: &[&Netns; 3]) {
 fn start(kind: Kind, io: &str) -> (Testbed, Container) {
     let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
     let mut bed = Testbed::prepare(Plan::new().network("lan", &settings).port("a", "").of(kind));
-    let lan_host = bed.add_lan(1500, &Plan::addresses_of(1, LAN_HOST_BYTE));
+    let lan_host = bed.add_lan(1500, &Plan::addresses_of(1, LAN_HOST_LAST_OCTET));
     bed.launch_and_wait();
-    add_shim(&bed);
+    add_host_macvlan(&bed);
     (bed, lan_host)
 }
 
-fn add_shim(bed: &Testbed) {
-    bed.host().sh(&format!("ip link add {SHIM} link {NIC} up type macvlan mode bridge"));
-    assign(bed.host(), SHIM, &Plan::addresses_of(1, HOST_BYTE));
+fn add_host_macvlan(bed: &Testbed) {
+    bed.host().sh(&format!("ip link add {HOST_MACVLAN} link {NIC} up type macvlan mode bridge"));
+    assign(bed.host(), HOST_MACVLAN, &Plan::addresses_of(1, HOST_LAST_OCTET));
 }
 
 fn wait_for_filters(bed: &Testbed, is_expected: bool) {

@@ -19,7 +19,7 @@ fn check_many_ports(kind: Kind) {
     let ports = env_number("HEDDLE_PORTS", PORTS);
     let bed = Testbed::empty();
 
-    let containers = ["host", "a", "b", "rest"].map(|name| quiet_namespace(&bed, name));
+    let containers = ["host", "a", "b", "rest"].map(|name| namespace_without_ipv6(&bed, name));
     let [host, client, server, shared_netns] = &containers;
     let container_of = |port: usize| [client, server].get(port).copied().unwrap_or(shared_netns);
     let before = kernel_memory();
@@ -49,7 +49,7 @@ fn check_many_ports(kind: Kind) {
 }
 
 /// A namespace with IPv6 disabled, whose kernel therefore sends nothing by itself.
-fn quiet_namespace(bed: &Testbed<()>, name: &str) -> Container {
+fn namespace_without_ipv6(bed: &Testbed<()>, name: &str) -> Container {
     let container = bed.add_namespace(name);
     container.set_sysctl("ipv6/conf/default/disable_ipv6", "1");
     container

@@ -6,11 +6,11 @@ use tests::prelude::*;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 67, 67, 67);
 /// A site-local group. Link-local groups are always flooded.
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0x67, 0x67);
-/// The number of datagrams in one run.
+/// The number of datagrams in one multicast burst.
 const DATAGRAMS: u16 = 1031;
 /// The payload size. GRO may merge datagrams, so the tests count bytes and not packets.
 const PAYLOAD_LEN: usize = 100;
-const RUN_BYTES: u64 = 1031 * 100;
+const BYTES_PER_BURST: u64 = 1031 * 100;
 /// The allowance for other traffic on a device, such as neighbour discovery.
 const BACKGROUND_BYTES: u64 = 30_000;
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -36,7 +36,7 @@ impl<'a> Member<'a> {
     fn join(&self) -> UdpSocket {
         let wildcard = if self.address.is_ipv4() { "0.0.0.0" } else { "::" };
         let socket = self.netns.udp_receiver((wildcard, port(self.address)), ARRIVAL_TIMEOUT);
-        // A whole run fits, so a reader that is not scheduled loses nothing.
+        // The socket buffer holds a whole burst, so a reader that is descheduled loses nothing.
         set_socket_recv_buffer_size_force(&socket, 4 << 20).unwrap();
         match self.address {
             IpAddr::V4(address) => socket.join_multicast_v4(&GROUP_V4, &address).unwrap(),
@@ -58,7 +58,7 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Sends one run while `listener` is read concurrently, so that it does not overflow. Returns the number received.
+    /// Sends one burst while `listener` is read concurrently, so that it does not overflow. Returns the number of datagrams received.
     fn flood(&self, listener: Option<&UdpSocket>) -> u16 {
         let send = self.sender();
         thread::scope(|scope| {
@@ -79,7 +79,7 @@ fn port(address: IpAddr) -> u16 {
     if address.is_ipv4() { 6767 } else { 6768 }
 }
 
-/// How many datagrams of one run arrive.
+/// Counts the datagrams of one burst that arrive at a socket.
 fn arrivals(listener: &UdpSocket) -> u16 {
     (0..DATAGRAMS).find(|_| listener.recv(&mut [0; 8]).is_err()).unwrap_or(DATAGRAMS)
 }
@@ -144,7 +144,7 @@ fn without_snooping_multicast_is_flooded() {
         let before = bed.device_counters("c").rx_bytes;
         assert_eq!(member_at(&bed, "a", family).flood(Some(&member)), DATAGRAMS);
         let rx_bytes = bed.device_counters("c").rx_bytes - before;
-        assert!(rx_bytes >= RUN_BYTES, "{family:?}: {rx_bytes}");
+        assert!(rx_bytes >= BYTES_PER_BURST, "{family:?}: {rx_bytes}");
     }
 }
 
@@ -212,7 +212,7 @@ fn hosts_without_group_members_receive_no_multicast() {
         assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?}");
         assert!(underlay_rx_bytes(&bed, 2) - before < BACKGROUND_BYTES, "{family:?}");
         let rx_bytes = DeviceCounters::of(bed.container(2), DEVICE).rx_bytes;
-        assert!(rx_bytes < RUN_BYTES, "{family:?}: a non-member on a member's host");
+        assert!(rx_bytes < BYTES_PER_BURST, "{family:?}: a non-member on a member's host");
         drop(member);
         for host in [0, 1, 2] {
             wait_for_members(&bed.on(host), group, &[]);

@@ -59,7 +59,7 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
 
 /// Each worker has queues of its own on some ports and on the underlay.
 #[test]
-fn several_workers_carry_an_overlay() {
+fn overlay_traffic_is_forwarded_with_several_worker_threads() {
     for (io, outer) in underlay_modes() {
         let plan = overlay_hosts(&[3, 2]).kernel_host(1).with_host("workers = [0, 1]\n");
         let bed = Testbed::start(plan.over(outer).with_underlay(&format!("io = \"{io}\"\n")));

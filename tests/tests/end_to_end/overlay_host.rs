@@ -98,7 +98,7 @@ fn acls_apply_to_other_hosts_and_an_internal_network_excludes_them() {
     assert!(is_blocked(bed.host(0).netns(), ipv4) && is_blocked(bed.host(0).netns(), ipv6));
 }
 
-/// kube-proxy's rules for a ClusterIP are like these.
+/// The DNAT rules in this test resemble those that kube-proxy installs for a ClusterIP.
 #[test]
 fn dnat_to_a_container_on_another_host_keeps_the_clients_address() {
     for encryption in [None, Some(Encryption::Agreed)] {

@@ -13,7 +13,7 @@ pub(super) const VLANS: [Vlan; 3] =
     [(1, "native", "peer1"), (10, "ten", "peer10"), (20, "twenty", "peer20")];
 
 /// The last address byte of the containers behind Open vSwitch.
-const PEER_BYTE: u8 = 202;
+const PEER_LAST_OCTET: u8 = 202;
 
 #[test]
 fn vlans_interoperate_with_open_vswitch_over_af_packet() {
@@ -73,7 +73,7 @@ pub(super) fn start_ovs(
     ovs.plug(device, &["vlan_mode=native-untagged", "tag=1", &format!("trunks={tagged}")]).unwrap();
     let peers = Vec::from_iter((1..).zip(vlans).map(|(network, (vid, _, name))| {
         let peer = ovs.station(bed.lab(), host, name, &[&format!("tag={vid}")]).unwrap();
-        assign(&peer, DEVICE, &Plan::addresses_of(network, PEER_BYTE));
+        assign(&peer, DEVICE, &Plan::addresses_of(network, PEER_LAST_OCTET));
         peer
     }));
     (ovs, peers)
@@ -86,7 +86,7 @@ pub(super) fn pairs<'a>(
 ) -> impl Iterator<Item = (&'static str, Pair<'a>)> {
     (1..).zip(VLANS).zip(peers).flat_map(|((network, (_, port, _)), peer)| {
         let (client, server) = (bed.netns(port), peer.netns());
-        Plan::addresses_of(network, PEER_BYTE)
+        Plan::addresses_of(network, PEER_LAST_OCTET)
             .map(|address| (port, Pair { client, server, address }))
     })
 }

@@ -11,7 +11,9 @@ const EXCHANGES: u64 = 200;
 fn plan() -> Plan {
     let parent = format!("parent = \"{NIC}\"");
     let plan = Plan::new().network("house", &parent).port("a", "");
-    plan.vlan("lan10", &format!("{parent}\nvlan = 10")).port("b", "").all_of(Kind::VethPacket)
+    plan.vlan("lan10", &format!("{parent}\nvlan = 10"))
+        .port("b", "")
+        .with_all_ports_as(Kind::VethPacket)
 }
 
 fn start() -> (Testbed, Container) {

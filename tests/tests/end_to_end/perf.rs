@@ -121,7 +121,7 @@ fn compare_writes_a_report_with_all_available_baselines() {
 }
 
 #[test]
-fn pairs_compare_only_with_the_main_baseline() {
+fn the_pairs_option_compares_heddle_only_with_the_main_baseline() {
     let _lock = TestLock::acquire();
     let report = document(&["compare", "egress", "--pairs", "6", "--json"]);
     let subjects: Vec<_> = report.figures.iter().map(|figure| &*figure.key.subject).collect();

@@ -18,7 +18,7 @@ fn wait_for_records(host: &Machine, records: &[[&str; 3]]) {
 }
 
 #[test]
-fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
+fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
     let bed = Testbed::<Lan<2>>::lan();
     let [a, b] = &bed.hosts;
     bed.hosts.iter().for_each(Machine::start_heddle);

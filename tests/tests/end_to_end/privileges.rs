@@ -14,7 +14,6 @@ const FIREWALL_CAPS: u64 = 1 << 12 | 1 << 13 | 1 << 14;
 /// `CAP_SYS_MODULE`, `CAP_SYS_RAWIO`, `CAP_SYS_BOOT`, `CAP_SETUID` and `CAP_MKNOD`.
 const UNUSED_CAPS: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 7 | 1 << 27;
 
-/// The UID of the user `nobody`.
 const NOBODY: u32 = 65_534;
 const UNNAMED_USER: u32 = 4_000_067;
 

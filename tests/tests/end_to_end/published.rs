@@ -26,12 +26,12 @@ const INTERVAL: Duration = Duration::from_micros(200);
 fn plan() -> Plan {
     let backends = [0, 1].map(|member| backend(member, Family::V4));
     let host_mode = json!({ "target": TARGET, "published": HOST_MODE_PORT, "mode": "host" });
-    let plan = bare_plan().with_tables(&service("frontend", &tcp_and_udp(PORT), &backends));
+    let plan = hosts_plan().with_tables(&service("frontend", &tcp_and_udp(PORT), &backends));
     plan.with_tables(&service("host-mode", &[host_mode], &backends[1..]))
 }
 
 /// The hosts of [`plan`], without services.
-fn bare_plan() -> Plan {
+fn hosts_plan() -> Plan {
     overlay_hosts(&[1, 1]).kernel_host(0)
 }
 
@@ -47,7 +47,7 @@ fn tcp_and_udp(published: u16) -> [Value; 2] {
 
 /// A container as a backend, by its address of one IP version.
 fn backend(member: usize, family: Family) -> Value {
-    json!({ "address": bare_plan().addresses(member)[usize::from(family == Family::V6)] })
+    json!({ "address": hosts_plan().addresses(member)[usize::from(family == Family::V6)] })
 }
 
 /// The service `frontend`, with a TCP port and the first container as its backend.
@@ -68,11 +68,12 @@ const DIRECT_RETURN: &str = "direct_return = true\n";
 const INTERNAL: &str = "internal = true\n";
 
 /// Underlay settings for each ingress path: the kernel, the kernel with AF_XDP for tunnels only, and AF_XDP.
-const PATHS: [&str; 3] = ["", "io = \"af_xdp\"\n", "io = \"af_xdp\"\ndirect_return = true\n"];
+const INGRESS_SETTINGS: [&str; 3] =
+    ["", "io = \"af_xdp\"\n", "io = \"af_xdp\"\ndirect_return = true\n"];
 
 #[test]
 fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
-    PATHS.into_iter().for_each(check_every_host);
+    INGRESS_SETTINGS.into_iter().for_each(check_every_host);
 }
 
 fn check_every_host(underlay: &str) {
@@ -143,7 +144,7 @@ fn check_publishing_under_load(plan: Plan) {
 /// Another XDP program is attached to the device, as with other switches.
 #[test]
 fn published_ports_answer_while_direct_return_waits_for_af_xdp() {
-    let (mut bed, client) = start(bare_plan().with_underlay(DIRECT_RETURN));
+    let (mut bed, client) = start(hosts_plan().with_underlay(DIRECT_RETURN));
     let host = bed.host(0).reopen();
     let pins = Pins::open(MOUNT_POINT, "another").unwrap();
     let index = host.link(DEVICE).unwrap().index;
@@ -164,7 +165,7 @@ fn published_ports_answer_while_direct_return_waits_for_af_xdp() {
 /// Two hosts and a client, with one service whose backend is on the second host, and one without backends.
 fn remote_backend_plan(family: Family) -> Plan {
     let plan =
-        bare_plan().with_tables(&service("frontend", &tcp_and_udp(PORT), &[backend(1, family)]));
+        hosts_plan().with_tables(&service("frontend", &tcp_and_udp(PORT), &[backend(1, family)]));
     plan.with_tables(&service("nobody", &tcp_and_udp(HOST_MODE_PORT), &[])).over(family)
 }
 
@@ -181,8 +182,10 @@ fn hops(client: &Netns, words: &[&str], ingress: IpAddr) -> Vec<String> {
 #[test]
 fn traceroute_ends_at_the_service() {
     let routers = [["192.0.2.129", "198.51.100.1"], ["2001:db8:0:2::1", "2001:db8:0:ffff::1"]];
-    let cases =
-        Family::BOTH.into_iter().zip(routers).flat_map(|case| PATHS.map(|path| (case, path)));
+    let cases = Family::BOTH
+        .into_iter()
+        .zip(routers)
+        .flat_map(|case| INGRESS_SETTINGS.map(|path| (case, path)));
     for ((family, routers), path) in cases {
         let (bed, client) = start(remote_backend_plan(family).routed().with_underlay(path));
         let (ingress, text) = (bed.host_address(0), bed.host_address(0).to_string());
@@ -288,7 +291,7 @@ fn a_published_port_answers_over_both_ip_versions() {
 
 /// The underlay is IPv4 only, and the ingress host gets its IPv6 address while heddle runs.
 #[test]
-fn an_ip_version_that_the_underlay_lacks_reaches_a_backend_on_another_host() {
+fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
     let ports = [json!({ "target": TARGET, "published": EXTRA_PORT })];
     let (bed, client) =
         start(plan().with_tables(&service("six", &ports, &[backend(1, Family::V6)])));
@@ -326,8 +329,8 @@ fn an_automatically_assigned_port_survives_a_restart() {
     let (mut bed, client) = start(plan().with_tables(&service("chosen", &[port], &backends)));
     let ingress = bed.host_address(0);
     let address = |bed: &Testbed<Overlay>| {
-        let is_chosen = |row: &Value| row["service"] == "chosen" && row["published"] == "host";
-        let row = bed.on(0).rows("services").into_iter().find(is_chosen).unwrap();
+        let is_auto_port = |row: &Value| row["service"] == "chosen" && row["published"] == "host";
+        let row = bed.on(0).rows("services").into_iter().find(is_auto_port).unwrap();
         row["address"].as_str().unwrap().parse::<SocketAddr>().unwrap()
     };
     let before = address(&bed);
@@ -367,7 +370,7 @@ fn direct_return_replies_bypass_the_ingress_host() {
 #[test]
 fn a_masquerading_service_handles_thousands_of_connections() {
     let service = single_backend_service(HTTP_PORT, HTTP_PORT) + "masquerade = true\n";
-    let (bed, client) = start(bare_plan().with_network(INTERNAL).with_tables(&service));
+    let (bed, client) = start(hosts_plan().with_network(INTERNAL).with_tables(&service));
     exhaust_source_ports(&client, bed.container(0).netns(), [GATEWAY, bed.host_address(0)]);
 }
 

@@ -12,7 +12,7 @@ test_cases! {
 
 #[test]
 fn restarts_leak_no_devices_or_files() {
-    let mut bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
+    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
     let before = devices_and_files(&bed);
     for exit in [Exit::Killed, Exit::Stopped] {
         bed.restart(exit);
@@ -95,8 +95,8 @@ fn for_each_kind(check: fn(Exit, Kind), exit: Exit) {
 }
 
 fn tcp_survives(exit: Exit, kind: Kind) {
-    let mut bed = Testbed::start(Plan::pair("").all_of(kind));
-    let before = ["a", "b"].map(|port| identity(&bed, port));
+    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
+    let before = ["a", "b"].map(|port| network_configuration(&bed, port));
     let transfers = Family::BOTH.map(|family| Streams::start(&bed.pair("a", "b", family)));
     for _ in 0..short_or_full(1, 2) {
         transfers.iter().for_each(Streams::wait_for_each);
@@ -105,11 +105,11 @@ fn tcp_survives(exit: Exit, kind: Kind) {
     }
     transfers.iter().for_each(Streams::wait_for_each);
     transfers.into_iter().for_each(Streams::stop);
-    assert_eq!(["a", "b"].map(|port| identity(&bed, port)), before, "{kind:?}");
+    assert_eq!(["a", "b"].map(|port| network_configuration(&bed, port)), before, "{kind:?}");
 }
 
 fn traffic_resumes(exit: Exit, kind: Kind) {
-    let mut bed = Testbed::start(Plan::pair("").all_of(kind));
+    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
     let flows = Family::BOTH
         .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
     for _ in 0..short_or_full(2, 3) {
@@ -126,7 +126,7 @@ fn traffic_resumes(exit: Exit, kind: Kind) {
 }
 
 /// The state that a restart must not change: the device, its addresses and all routes.
-fn identity(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt::Debug + use<> {
+fn network_configuration(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt::Debug + use<> {
     let link = bed.link(port).unwrap();
     let mut addresses = bed.netlink(port, |netlink| netlink.addresses(link.index));
     addresses.retain(|(address, _)| !address.to_string().starts_with("fe80"));

@@ -5,7 +5,6 @@ use tests::prelude::*;
 /// The backend containers, each with the port that it listens on.
 const BACKENDS: [(&str, u16); 2] = [("a", 80), ("b", 8000)];
 const DRAIN_TIME: Duration = Duration::from_secs(2);
-/// The number of concurrent clients.
 const CLIENTS: usize = 4;
 
 fn start() -> Testbed {

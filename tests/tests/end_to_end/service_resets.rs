@@ -12,7 +12,7 @@ const OUTSIDE_HOST: usize = 2;
 struct ServiceSetup {
     bed: Testbed<Overlay>,
     backend: usize,
-    /// The service's table.
+    /// The `[[service]]` table in the configuration.
     service: String,
     listener: TcpListener,
 }
@@ -108,7 +108,7 @@ fn both_ends_are_reset_when_a_service_or_its_port_is_removed() {
 
 /// Linux answers one invalid segment of a connection per half second, and a keepalive is such a segment.
 #[test]
-fn a_client_that_ignores_the_first_probe_is_reset() {
+fn a_client_is_reset_even_if_its_challenge_ack_is_rate_limited() {
     let mut setup = ServiceSetup::start(1, "", "");
     let connections = setup.connect();
     for (_, [_, backend]) in &connections {

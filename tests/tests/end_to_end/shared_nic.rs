@@ -4,11 +4,11 @@
 use tests::prelude::*;
 
 /// The last address bytes of the host and of the outside namespace.
-const HOST_BYTE: u8 = 201;
-const OUTSIDE_BYTE: u8 = 202;
-/// Further addresses, whose neighbour entries the test flushes. A flush can lose a packet, so the session uses the
+const HOST_LAST_OCTET: u8 = 201;
+const OUTSIDE_LAST_OCTET: u8 = 202;
+/// The last octets of extra addresses whose neighbour entries the test flushes. A flush can lose a packet, so the long-lived TCP session uses
 /// other addresses.
-const FLUSHED_BYTES: [u8; 2] = [203, 204];
+const FLUSHED_LAST_OCTETS: [u8; 2] = [203, 204];
 
 test_cases! {
     the_host_keeps_its_connectivity_on_a_nic_shared_by_af_packet:
@@ -42,7 +42,7 @@ fn xdp_counts_redirected_and_passed_frames() {
     wait_until("a first reply", || outside.ping(container_ip, TRIPS, 56).lost() == 0);
     // ARP adds a few frames to the counts.
     let trips = u64::from(TRIPS);
-    let [taken, passed] = count(address(Family::V4, HOST_BYTE));
+    let [taken, passed] = count(address(Family::V4, HOST_LAST_OCTET));
     assert!(passed >= trips && taken < trips / 2, "the host's: {taken} taken, {passed} passed");
     let [taken, passed] = count(container_ip);
     assert!(taken >= trips && passed < trips / 2, "heddle's: {taken} taken, {passed} passed");
@@ -63,12 +63,15 @@ fn xdp_counters(bed: &Testbed) -> [u64; 2] {
 fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
     let lan = |ports: &[&str]| {
         let plan = Plan::new().network("lan", &format!("parent = \"{NIC}\"\nio = \"{io}\""));
-        plan.with_ports(ports).all_of(kind)
+        plan.with_ports(ports).with_all_ports_as(kind)
     };
     let mut bed = Testbed::prepare(lan(&["a", "b"]));
     let outside = connect_lan(&bed);
-    let session =
-        Session::start(bed.host().netns(), outside.netns(), address(Family::V4, OUTSIDE_BYTE));
+    let session = Session::start(
+        bed.host().netns(),
+        outside.netns(),
+        address(Family::V4, OUTSIDE_LAST_OCTET),
+    );
     let mut launch = || {
         bed.launch();
         eventually("the parent uses the expected I/O mode", || {
@@ -104,8 +107,8 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
 /// Connects the host to the outside namespace, and gives both ends addresses in the network's subnets.
 fn connect_lan(bed: &Testbed) -> Container {
     let addresses = |numbers: [u8; 2]| numbers.map(|number| Plan::addresses_of(1, number)).concat();
-    let outside = bed.add_lan(1500, &addresses([OUTSIDE_BYTE, FLUSHED_BYTES[1]]));
-    assign(bed.host(), NIC, &addresses([HOST_BYTE, FLUSHED_BYTES[0]]));
+    let outside = bed.add_lan(1500, &addresses([OUTSIDE_LAST_OCTET, FLUSHED_LAST_OCTETS[1]]));
+    assign(bed.host(), NIC, &addresses([HOST_LAST_OCTET, FLUSHED_LAST_OCTETS[0]]));
     outside
 }
 
@@ -118,7 +121,7 @@ fn check_containers(bed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
         let container_ip = bed.address("a", family);
         let pairs = [
-            (bed.netns("a"), outside.netns(), address(family, OUTSIDE_BYTE)),
+            (bed.netns("a"), outside.netns(), address(family, OUTSIDE_LAST_OCTET)),
             (outside.netns(), bed.netns("a"), container_ip),
             (bed.netns("a"), bed.netns("b"), bed.address("b", family)),
         ];
@@ -133,18 +136,18 @@ fn check_containers(bed: &Testbed, outside: &Container) {
 /// Checks that the host and the outside resolve each other again, and that the host receives broadcasts, as DHCP needs.
 fn check_host(bed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
-        let [host, lan_end] = FLUSHED_BYTES.map(|number| address(family, number));
+        let [host, lan_end] = FLUSHED_LAST_OCTETS.map(|number| address(family, number));
         for (container, to) in [(bed.host(), lan_end), (outside, host)] {
             container.exec(&format!("ip neigh flush {to}"));
             container.assert_pings(to, 67);
         }
     }
     let client = bed.host().udp_receiver(("0.0.0.0", 68), TIMEOUT);
-    let server = outside.bind_udp((address(Family::V4, OUTSIDE_BYTE), 67));
+    let server = outside.bind_udp((address(Family::V4, OUTSIDE_LAST_OCTET), 67));
     server.set_broadcast(true).unwrap();
     server.send_to(b"DHCPOFFER", ("255.255.255.255", 68)).unwrap();
     let mut offer = [0; 67];
     let (length, from) = client.recv_from(&mut offer).expect("the host receives broadcasts");
     assert_eq!(&offer[..length], b"DHCPOFFER");
-    assert_eq!(from.ip(), address(Family::V4, OUTSIDE_BYTE));
+    assert_eq!(from.ip(), address(Family::V4, OUTSIDE_LAST_OCTET));
 }

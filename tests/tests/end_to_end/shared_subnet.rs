@@ -14,8 +14,8 @@ const ARP_CLIENT: &str = "asker";
 const BEHIND_ROUTER: [&str; 2] = ["198.51.100.67", "2001:db8::67"];
 
 /// The last address byte of the gateway that the third heddle provides, and of an unused address.
-const GATEWAY_BYTE: u8 = 3;
-const UNUSED_BYTE: u8 = 250;
+const GATEWAY_LAST_OCTET: u8 = 3;
+const UNUSED_LAST_OCTET: u8 = 250;
 
 test_cases! {
     three_hosts_share_a_subnet_with_af_packet: check_shared_subnet("af_packet"),
@@ -46,15 +46,15 @@ fn check_shared_subnet(io: &str) {
 /// The plan of one host, with its own range of the subnet.
 fn plan(io: &str, number: u8) -> Plan {
     let (range, ipv6) = (64 + 32 * number, number + 1);
-    let gateway_key = format!("gateway = \"10.200.1.{GATEWAY_BYTE}\"\n");
+    let gateway_key = format!("gateway = \"10.200.1.{GATEWAY_LAST_OCTET}\"\n");
     let gateway = if number == 2 { gateway_key.as_str() } else { "" };
     let keys = format!(
         "parent = \"{NIC}\"\nio = \"{io}\"\nmtu = {MTU}\n{gateway}\
          ip_range = [\"10.200.1.{range}/27\", \"fd00:200:1::{ipv6}:0/112\"]\n\
          reserved = {{ router = \"10.200.1.1\", router6 = \"fd00:200:1::1\" }}"
     );
-    let plan = Plan::new().network("lan", &keys).port("tap", "").automatic();
-    plan.port("veth", "").of(Kind::VethXdp).automatic()
+    let plan = Plan::new().network("lan", &keys).port("tap", "").with_ipam_address();
+    plan.port("veth", "").of(Kind::VethXdp).with_ipam_address()
 }
 
 /// Creates a namespace with a veth to the LAN.
@@ -168,8 +168,8 @@ fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[
     for (number, bed) in (0..).zip(beds) {
         expected.insert((v4(host(number, Family::V4)), mac(bed.host(), NIC)));
     }
-    let gateway_mac = [2, 0x42, 10, 200, 1, GATEWAY_BYTE];
-    expected.insert(([10, 200, 1, GATEWAY_BYTE], gateway_mac));
+    let gateway_mac = [2, 0x42, 10, 200, 1, GATEWAY_LAST_OCTET];
+    expected.insert(([10, 200, 1, GATEWAY_LAST_OCTET], gateway_mac));
     let mut raw = Raw::open(arp_client.netns(), DEVICE);
     let own_mac = mac(arp_client, DEVICE);
     let mut request = |unused: &[[u8; 4]]| {
@@ -181,7 +181,7 @@ fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[
         arp_replies(&raw.receive_until(&[], is_complete), own_mac)
     };
     // The unused addresses are requested first, so the later replies show that they got none.
-    let mut replies = request(&[[10, 200, 1, 2], [10, 200, 1, UNUSED_BYTE]]);
+    let mut replies = request(&[[10, 200, 1, 2], [10, 200, 1, UNUSED_LAST_OCTET]]);
     // A duplicate reply would have arrived by the end of this second round.
     replies.extend(request(&[]));
     assert_eq!(replies.len(), 2 * expected.len(), "{replies:02x?}");

@@ -17,8 +17,8 @@ const RELOAD_PERIOD: usize = 8;
 
 const VIP: &str = "10.200.1.200";
 const PORT: u16 = 80;
-const GUEST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 101));
-const GUEST_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
+const TRANSIENT_ENDPOINT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 101));
+const TRANSIENT_ENDPOINT_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
 
 #[test]
 fn continuous_changes_lose_no_packet_and_leak_no_memory() {
@@ -28,7 +28,7 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
         serve(bed.container(member), PORT, member);
     }
     bed.wait_for_keys();
-    // Before there were keys, the containers' multicast to the peer was dropped.
+    // Until the ESP keys were negotiated, the containers' multicast to the peer was dropped. Those drops are excluded.
     let initial_drops = [0, 1].map(|host| bed.on(host).drop_counts());
     let pairs = [[0, 2], [2, 0], [1, 0]];
     for [from, to] in pairs {
@@ -43,14 +43,14 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     });
     let guest = bed.add_namespace("guest");
     let peer = bed.plan().host_name(0);
-    let remote = json!({ "network": "web", "name": "guest", "peer": peer, "address": GUEST });
+    let remote = json!({ "network": "web", "name": "guest", "peer": peer, "address": TRANSIENT_ENDPOINT_IP });
     bed.on(1).create("remotes", &remote).unwrap();
 
     let (started, mut rounds) = (Instant::now(), 0);
     let mut memory: Vec<[u64; 2]> = Vec::new();
     let mut keys = BTreeMap::new();
     let mut probes = ArpProbes::watch(&bed);
-    // Memory grows by the buffers of each of the first two captures, so they must precede the baseline.
+    // The first two captures each allocate buffers, so they must run before the initial memory sample.
     (0..2).for_each(|_| capture_and_trace(&bed));
     while started.elapsed() < duration || rounds < 2 * RELOAD_PERIOD {
         run_round(&mut bed, &guest, rounds);
@@ -115,7 +115,7 @@ fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
     let api = bed.on(0);
     let kind = ["tap", "veth"][number % 2];
     let endpoint = json!({
-        "network": "web", "name": "guest", "netns": guest.netns_name(), "address": GUEST,
+        "network": "web", "name": "guest", "netns": guest.netns_name(), "address": TRANSIENT_ENDPOINT_IP,
         "kind": kind, "limits": { "rate": "1Gbps" }, "dscp": "af41",
     });
     api.create("endpoints", &endpoint).unwrap();
@@ -126,7 +126,7 @@ fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
     });
     api.create("services", &service).unwrap();
     let client = bed.container(0).netns();
-    assert!(client.can_ping(GUEST), "round {number}");
+    assert!(client.can_ping(TRANSIENT_ENDPOINT_IP), "round {number}");
     assert!(client.can_ping(ip("10.200.1.201")), "round {number}");
     match number % RELOAD_PERIOD {
         0 => {
@@ -202,14 +202,13 @@ impl ArpProbes {
 
     /// Makes the client's kernel send probes now, because it does not in a short run.
     fn trigger(bed: &Testbed<Overlay>) {
-        let entry = format!("{GUEST} lladdr {GUEST_MAC} dev {DEVICE}");
+        let entry = format!("{TRANSIENT_ENDPOINT_IP} lladdr {TRANSIENT_ENDPOINT_MAC} dev {DEVICE}");
         bed.container(0).exec(&format!("ip neighbour replace {entry} nud probe"));
     }
 
-    /// The number of probes so far.
     fn count(&mut self) -> u64 {
         for (frame, _) in self.neighbor.take(&[]) {
-            if frame.starts_with(&GUEST_MAC.0) {
+            if frame.starts_with(&TRANSIENT_ENDPOINT_MAC.0) {
                 assert_eq!(frame[12..14], [0x08, 0x06], "not ARP: {frame:02x?}");
                 self.count += 1;
             }

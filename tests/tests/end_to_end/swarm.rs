@@ -112,7 +112,7 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
 }
 
 #[test]
-fn a_service_with_a_label_is_reached_at_its_address_and_published_port() {
+fn a_labelled_swarm_service_is_reached_at_its_vip_and_published_port() {
     let directory = tempfile::tempdir().unwrap();
     let manager = directory.path().join("docker.sock");
     let mut plan = overlay_hosts(&[1, 1]).kernel_host(1);

@@ -11,14 +11,14 @@ const HEADING: &str = "With Docker";
 const HEALTH: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
 
 #[test]
-fn the_tutorials_service_is_balanced_and_published_by_heddle() {
+fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     let bed = Testbed::<Lan<2>>::lan();
     let [manager, worker] = &bed.hosts;
     for host in &bed.hosts {
         host.start_docker();
         host.run("docker tag web nginx");
     }
-    imitate_ingress(worker);
+    add_swarm_ingress_rules(worker);
     let commands = run_section(&bed.hosts, HEADING)[0];
     assert!(section(HEADING).contains(&format!("{commands} commands")), "{commands}");
 
@@ -39,7 +39,7 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     let tasks = "cut -d ' ' -f 1 | sort -u | wc -l | grep -x 3";
     worker.retry(&format!("task=$(docker ps -q | sed -n 1p); {requests} | {tasks}"));
 
-    // The local driver works beside the managed one.
+    // heddle's local network driver also works while its managed Docker plugin is installed.
     manager
         .run("docker network create -d heddle local && docker run --rm --network local web true");
 
@@ -66,7 +66,7 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
 }
 
 /// Adds the listener and the DNAT rule that the engine creates for a published port if the kernel has IPVS.
-fn imitate_ingress(host: &Machine) {
+fn add_swarm_ingress_rules(host: &Machine) {
     host.spawn("ingress", "busybox httpd -f -p 8080");
     host.run("iptables -t nat -I PREROUTING -p tcp --dport 8080 -j DNAT --to 172.18.255.254");
 }

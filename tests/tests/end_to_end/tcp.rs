@@ -14,7 +14,7 @@ test_cases! {
 
 fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     // Veths reorder a sender's packets between CPUs, which causes retransmissions; `kinds` covers them.
-    let bed = Testbed::start(Plan::pair(&format!("mtu = {mtu}")).all_of(Kind::Tap));
+    let bed = Testbed::start(Plan::pair(&format!("mtu = {mtu}")).with_all_ports_as(Kind::Tap));
     // During the start, frames can be flooded to a port that is not up yet.
     let failed_at_start = bed.drops("port_failed");
     for (port, is_on) in ["a", "b"].into_iter().zip(offloads) {
@@ -51,7 +51,7 @@ pub(super) fn transfer_matrix(
     for pair in Family::BOTH.map(|family| bed.pair(a, b, family)) {
         for streams in [1, 8] {
             for direction in [Direction::ClientSends, Direction::ServerSends] {
-                // Each stream adds an odd remainder.
+                // Each stream sends 67 extra bytes, so that its length is not a multiple of the segment size.
                 let result = transfer(&pair, streams, bytes / streams + 67, direction);
                 let case = format!("{}, {streams} streams, {direction:?}", pair.address);
                 check(&case, streams, result.retransmissions());
@@ -65,7 +65,7 @@ fn tolerate_delays(bed: &Testbed, port: &str, peer: &str) {
     let netns = bed.netns(port);
     // Tail loss probes count as retransmissions.
     netns.set_sysctl("ipv4/tcp_early_retrans", "0");
-    // Eight such send buffers fit into a TAP's queue.
+    // The send buffer is small enough that the data of eight streams fits into a TAP's queue.
     netns.set_sysctl("ipv4/tcp_wmem", "4096 16384 524288");
     for peer in Family::BOTH.map(|family| bed.address(peer, family)) {
         netns.exec(&format!("ip route add {peer} dev {DEVICE} rto_min 2s"));

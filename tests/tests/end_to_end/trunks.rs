@@ -25,10 +25,10 @@ const ENDPOINTS: [(&str, Kind); 5] = [
 ];
 
 /// Indices into the list of packet sockets.
-const TAP: usize = 0;
-const PACKET: usize = 1;
-const XDP: usize = 2;
-const OUTSIDE: usize = 3;
+const TAP_INDEX: usize = 0;
+const AF_PACKET_INDEX: usize = 1;
+const AF_XDP_INDEX: usize = 2;
+const OUTSIDE_INDEX: usize = 3;
 
 type Tags = &'static [Tag];
 
@@ -59,8 +59,8 @@ const TAGGED_MTU: u32 = 1504;
 /// The tags of the full-size frames, which are the same on ingress and egress.
 const FULL_MTU_TAGS: [Tags; 4] = [&[], &[(CUSTOMER, 10)], &[(SERVICE, 10)], &[(SERVICE, 0xe014)]];
 
-/// A case number that no other frame uses.
-const FULL_CASE: usize = 98;
+/// The test case number in the full-MTU frames. No other frame has this number.
+const FULL_MTU_CASE_NUMBER: usize = 98;
 
 /// The payload of a GSO packet, with an odd remainder.
 const GSO_BYTES: usize = 30 * SEGMENT_LEN + 67;
@@ -108,7 +108,7 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     bed.launch_with_parent();
     assert!(!strips_vlan_tags(&bed));
 
-    let mut sockets = sockets(&bed, OUTSIDE, DEVICE, (&outside, BRIDGED_DEVICE));
+    let mut sockets = sockets(&bed, OUTSIDE_INDEX, DEVICE, (&outside, BRIDGED_DEVICE));
     for is_unicast in [false, true] {
         check_inbound(&bed, &mut sockets, is_unicast);
     }
@@ -206,12 +206,12 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
 /// The tags of frames from the wire, with the endpoint that receives each and its tags there. The native VLAN has no
 /// ID.
 const INBOUND: [(Tags, Option<(usize, Tags)>); 8] = [
-    (&[(CUSTOMER, 10)], Some((TAP, &[]))),
-    (&[(SERVICE, 0xe014)], Some((XDP, &[]))),
-    (&[], Some((PACKET, &[]))),
-    (&[(CUSTOMER, 0xa000)], Some((PACKET, &[]))),
-    (&[(CUSTOMER, 10), (CUSTOMER, 20)], Some((TAP, &[(CUSTOMER, 20)]))),
-    (&[(CUSTOMER, 20), (SERVICE, 10)], Some((XDP, &[(SERVICE, 10)]))),
+    (&[(CUSTOMER, 10)], Some((TAP_INDEX, &[]))),
+    (&[(SERVICE, 0xe014)], Some((AF_XDP_INDEX, &[]))),
+    (&[], Some((AF_PACKET_INDEX, &[]))),
+    (&[(CUSTOMER, 0xa000)], Some((AF_PACKET_INDEX, &[]))),
+    (&[(CUSTOMER, 10), (CUSTOMER, 20)], Some((TAP_INDEX, &[(CUSTOMER, 20)]))),
+    (&[(CUSTOMER, 20), (SERVICE, 10)], Some((AF_XDP_INDEX, &[(SERVICE, 10)]))),
     (&[(CUSTOMER, 1)], None),
     (&[(CUSTOMER, 30)], None),
 ];
@@ -222,17 +222,19 @@ fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
     for (case, (tags, to)) in INBOUND.iter().enumerate() {
         let to = to.map(|(index, _)| index).filter(|_| is_unicast);
         let to = to.map_or([0xff; 6], |index| address_of(bed, index));
-        sockets[OUTSIDE].send(&test_frame([to, mac(OUTSIDE, case)], case, tags), Offload::PLAIN);
+        sockets[OUTSIDE_INDEX]
+            .send(&test_frame([to, mac(OUTSIDE_INDEX, case)], case, tags), Offload::PLAIN);
     }
-    for index in [TAP, PACKET, XDP] {
+    for index in [TAP_INDEX, AF_PACKET_INDEX, AF_XDP_INDEX] {
         let to = if is_unicast { address_of(bed, index) } else { [0xff; 6] };
         let cases = INBOUND.iter().enumerate();
         let expected =
             cases.filter_map(|(case, (_, to))| Some((case, to.filter(|to| to.0 == index)?.1)));
-        let mut expected: Vec<_> =
-            expected.map(|(case, tags)| test_frame([to, mac(OUTSIDE, case)], case, tags)).collect();
+        let mut expected: Vec<_> = expected
+            .map(|(case, tags)| test_frame([to, mac(OUTSIDE_INDEX, case)], case, tags))
+            .collect();
         expected.sort();
-        let received = sockets[index].receive(&mac(OUTSIDE, 0)[..5], expected.len());
+        let received = sockets[index].receive(&mac(OUTSIDE_INDEX, 0)[..5], expected.len());
         assert!(received == expected, "to {index}: {:02x?}", headers(&received));
     }
     wait_until("unknown VLANs are dropped", || bed.drops("unknown_vlan") == before + 2);
@@ -240,23 +242,23 @@ fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
 
 /// The sender and tags of frames from endpoints, and their tags on the wire or their drop reason.
 const OUTBOUND: [(usize, Tags, Result<Tags, &str>); 10] = [
-    (TAP, &[], Ok(&[(CUSTOMER, 10)])),
-    (TAP, &[(CUSTOMER, 0xa000)], Ok(&[(CUSTOMER, 0xa00a)])),
-    (TAP, &[(SERVICE, 30)], Ok(&[(CUSTOMER, 10), (SERVICE, 30)])),
-    (TAP, &[(CUSTOMER, 10)], Err("own_vlan")),
-    (XDP, &[], Ok(&[(CUSTOMER, 20)])),
-    (XDP, &[(SERVICE, 0xf000)], Ok(&[(SERVICE, 0xf014)])),
-    (XDP, &[(CUSTOMER, 20)], Err("own_vlan")),
-    (PACKET, &[], Ok(&[])),
-    (PACKET, &[(CUSTOMER, 0xa000)], Ok(&[])),
-    (PACKET, &[(CUSTOMER, 10)], Err("native_tag")),
+    (TAP_INDEX, &[], Ok(&[(CUSTOMER, 10)])),
+    (TAP_INDEX, &[(CUSTOMER, 0xa000)], Ok(&[(CUSTOMER, 0xa00a)])),
+    (TAP_INDEX, &[(SERVICE, 30)], Ok(&[(CUSTOMER, 10), (SERVICE, 30)])),
+    (TAP_INDEX, &[(CUSTOMER, 10)], Err("own_vlan")),
+    (AF_XDP_INDEX, &[], Ok(&[(CUSTOMER, 20)])),
+    (AF_XDP_INDEX, &[(SERVICE, 0xf000)], Ok(&[(SERVICE, 0xf014)])),
+    (AF_XDP_INDEX, &[(CUSTOMER, 20)], Err("own_vlan")),
+    (AF_PACKET_INDEX, &[], Ok(&[])),
+    (AF_PACKET_INDEX, &[(CUSTOMER, 0xa000)], Ok(&[])),
+    (AF_PACKET_INDEX, &[(CUSTOMER, 10)], Err("native_tag")),
 ];
 
 /// Frames from endpoints reach the wire with the expected tags, or are dropped.
 fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
     let reasons = ["own_vlan", "native_tag"];
     let before = reasons.map(|reason| bed.drops(reason));
-    for index in [TAP, XDP, PACKET] {
+    for index in [TAP_INDEX, AF_XDP_INDEX, AF_PACKET_INDEX] {
         let mac = address_of(bed, index);
         let cases = OUTBOUND.iter().enumerate().filter(|(_, (from, ..))| *from == index);
         let frame = |case, tags| test_frame([[0xff; 6], mac], case, tags);
@@ -265,7 +267,7 @@ fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
             sockets[index].send(&frame(case, tags), Offload::PLAIN);
             expected.extend(outcome.ok().map(|tags| frame(case, tags)));
         }
-        let received = sockets[OUTSIDE].receive(&mac, expected.len());
+        let received = sockets[OUTSIDE_INDEX].receive(&mac, expected.len());
         expected.sort();
         assert!(received == expected, "from {index}: {:02x?}", headers(&received));
     }
@@ -329,7 +331,7 @@ fn check_full_frames(sockets: &mut [Raw]) {
         frames.sort();
         for (index, receiver) in sockets.iter_mut().enumerate().filter(|(at, _)| *at != sender) {
             let is_complete = |received: &[Frame]| received.len() >= FULL_MTU_TAGS.len();
-            let received = receiver.receive_until(&mac(sender, FULL_CASE), is_complete);
+            let received = receiver.receive_until(&mac(sender, FULL_MTU_CASE_NUMBER), is_complete);
             let mut received: Vec<_> = received.into_iter().map(|(frame, _)| frame).collect();
             received.sort();
             let headers: Vec<_> = received.iter().map(|frame| &frame[12..18]).collect();
@@ -340,7 +342,7 @@ fn check_full_frames(sockets: &mut [Raw]) {
 
 /// A broadcast frame with a payload of the full MTU after its tag.
 fn full_frame(sender: usize, tags: &[Tag]) -> Vec<u8> {
-    let addresses = [[0xff; 6], mac(sender, FULL_CASE)];
+    let addresses = [[0xff; 6], mac(sender, FULL_MTU_CASE_NUMBER)];
     let rest = [&[0x88, 0xb5], &*pattern(MTU)].concat();
     tagged(addresses.as_flattened(), tags, &rest)
 }

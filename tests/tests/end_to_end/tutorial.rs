@@ -10,7 +10,7 @@ const HOST_LETTERS: &str = "abcde";
 /// The time for a change to reach the other host.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Makes `heddle setup` start the daemon.
+/// A script that installs a stand-in for `systemctl`, so that `heddle setup` can start the daemon.
 pub(super) const SYSTEMD: &str = r#"
     mkdir -p /run/systemd/system
     cat > /usr/local/bin/systemctl <<'END'

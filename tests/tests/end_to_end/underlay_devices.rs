@@ -68,7 +68,7 @@ fn a_service_does_not_cut_off_a_peer_behind_another_device() {
 
 /// heddle with a server in its container, and a kernel peer that is also the client outside.
 fn start() -> Testbed<Overlay> {
-    // With this, a published port makes `auto` choose AF_XDP.
+    // With `direct_return`, publishing a port makes the I/O mode `auto` choose AF_XDP.
     let plan = overlay_hosts(&[1]).kernel_host(1).with_underlay("direct_return = true\n");
     let bed = Testbed::start(plan);
     serve(bed.container(0), TARGET_PORT, 0);

@@ -17,7 +17,7 @@ const MISSING_KEY_CONFIG: &str = "\n[[peer]]\nname = \"x\"\naddress = \"192.0.2.
 #[test]
 fn upgrades_lose_no_packet_between_containers() {
     for kind in Kind::ALL {
-        let mut bed = Testbed::start(Plan::pair("").all_of(kind));
+        let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
         serve(bed.netns("b"), 80, 1);
         let mut stream = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
         let received_before = bed.port("b").tx_packets;
@@ -53,7 +53,7 @@ fn process_1_of_a_container_refuses_an_upgrade() {
 
 #[test]
 fn a_failed_upgrade_leaves_the_old_process_running() {
-    let mut bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
+    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
     let flow = flow(&bed, ["a", "b"], Family::V4);
     let directory = bed.directory().to_owned();
     let program =
@@ -89,7 +89,7 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
 /// The old process has to resume forwarding.
 #[test]
 fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
-    let mut bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
+    let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
     let crashing_binary = crashing_binary(bed.directory());
     assert_contains(&bed.upgrade(&["--binary", &crashing_binary]).unwrap_err(), "signal: 9");
     bed.assert_pings("a", "b");
@@ -154,14 +154,14 @@ test_cases! {
 /// The highest rate in packets per second that passes in both directions without a loss.
 fn loss_free_rate(bed: &Testbed<Overlay>) -> u32 {
     let passes = |rate: &u32| {
-        let flows = both_ways(bed, Paced::open_loop, Duration::from_secs(1) / *rate);
+        let flows = duplex_flows(bed, Paced::open_loop, Duration::from_secs(1) / *rate);
         thread::sleep(Duration::from_secs(1));
         let arrivals = flows.map(Paced::stop);
         println!("{rate}: {:?}", arrivals.each_ref().map(|flow| (flow.sent, flow.lost().len())));
         arrivals.iter().all(|flow| flow.lost().is_empty() && flow.sent > u64::from(*rate) * 9 / 10)
     };
     let rates = successors(Some(2000), |rate| Some(rate + rate / 4));
-    // Another program may have had the cores for a moment.
+    // A failed rate is retried, because another program may have briefly occupied the cores.
     rates.take_while(|rate| passes(rate) || passes(rate)).last().expect("a rate")
 }
 
@@ -184,12 +184,12 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
         }
         connection_count(&bed.on(0)) >= MIN_CONNECTIONS
     });
-    // The reply follows the datagrams that are still queued.
+    // The reply is queued behind the earlier datagrams, so its arrival shows that they have all been processed.
     bed.wait_for_ping([0, 1]);
     let rate = rate(&bed);
     let connections = connection_count(&bed.on(0));
     let capture = capture_underlay(&bed);
-    let flows = both_ways(&bed, start, Duration::from_secs(1) / rate);
+    let flows = duplex_flows(&bed, start, Duration::from_secs(1) / rate);
     for host in [0, 1, 0, 1] {
         upgrade_keeping_keys(&mut bed, host);
         streams.iter_mut().for_each(round_trip);
@@ -212,7 +212,7 @@ fn start_encrypted(io: &str, tables: &str) -> Testbed<Overlay> {
 
 type StartFlow = fn(&Pair<'_>, Duration) -> Paced;
 
-fn both_ways(bed: &Testbed<Overlay>, start: StartFlow, interval: Duration) -> [Paced; 2] {
+fn duplex_flows(bed: &Testbed<Overlay>, start: StartFlow, interval: Duration) -> [Paced; 2] {
     [[0, 1], [1, 0]].map(|[from, to]| start(&bed.pair(from, to, Family::V4), interval))
 }
 
@@ -269,7 +269,7 @@ fn connections_to_a_service_survive_an_upgrade() {
         }
         connection_count(&bed) >= minimum
     });
-    // A reply follows the datagrams that are still queued.
+    // A reply is queued behind the earlier datagrams, so its arrival shows that they have all been processed.
     for client in ["x", "y"] {
         wait_until("the queues drain", || bed.can_ping(client, "server", Family::V4));
         assert_eq!(bed.ping(client, "server", Family::V4).lost(), 0);
@@ -286,7 +286,8 @@ fn connections_to_a_service_survive_an_upgrade() {
 /// A port that cannot be handed over is reopened, and listed in the report.
 #[test]
 fn an_upgrade_reports_the_ports_that_it_reopens() {
-    let mut bed = Testbed::start(Plan::pair("").all_of(Kind::Tap).port("x", "").of(Kind::VethXdp));
+    let mut bed =
+        Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap).port("x", "").of(Kind::VethXdp));
     let [flow, reopened_flow] = ["b", "x"].map(|to| flow(&bed, ["a", to], Family::V4));
     // The port's sockets no longer match its configured I/O mode.
     let path = bed.directory().join("host.toml");
@@ -317,7 +318,7 @@ fn streams(client: &Netns) -> Vec<TcpStream> {
     streams
 }
 
-/// Both VIPs with this port.
+/// The service's IPv4 and IPv6 socket addresses for this port.
 fn services(port: u16) -> impl Iterator<Item = SocketAddr> {
     VIPS.into_iter().map(move |vip| SocketAddr::new(vip.parse().unwrap(), port))
 }
@@ -354,7 +355,7 @@ fn nonce(frame: &[u8]) -> Option<([u8; 4], [u8; 8])> {
     Some((esp[..4].try_into().ok()?, esp[8..].try_into().ok()?))
 }
 
-/// Opens a third of `total` flows to a service, so that four calls suffice. It is slow enough not to overflow a queue.
+/// Opens a third of `total` UDP flows to a service, so four calls exceed `total`. The rate is low enough not to overflow a queue.
 fn open_udp_flows(source: IpAddr, service: SocketAddr, total: u64) {
     for port in (1 << 14..).take(usize::try_from(total / 3).unwrap()) {
         let Ok(socket) = UdpSocket::bind((source, port)) else { continue };

@@ -94,7 +94,7 @@ fn flows_stick_to_a_queue_in_both_directions() {
 }
 
 fn plan(kind: Kind, workers: &str) -> Plan {
-    Plan::pair("").all_of(kind).host(&format!("workers = {workers}"))
+    Plan::pair("").with_all_ports_as(kind).host(&format!("workers = {workers}"))
 }
 
 fn check_tcp(bed: &Testbed) {

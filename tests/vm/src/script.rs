@@ -21,7 +21,7 @@ pub struct Outcome {
 
 /// Runs `script` in `dash -e`. Background processes that it starts are left running.
 pub fn run(script: &str) -> io::Result<Outcome> {
-    // Not a pipe: a background process would keep that open.
+    // The output goes to a file, because a background process would keep a pipe open.
     let mut file = tempfile::tempfile()?;
     let mut child = Command::new("dash")
         .args(["-ec", script])

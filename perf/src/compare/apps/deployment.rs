@@ -16,11 +16,11 @@ use crate::lab::underlay::Underlay;
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 200, 1, 200);
 
 /// The indices of the client's container and of the replicas' containers in the network.
-const MEMBERS: [u8; 4] = [0, 1, 2, 3];
+const CONTAINER_INDICES: [u8; 4] = [0, 1, 2, 3];
 
 /// Where the client and the replicas run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Hosts {
+pub(super) enum HostLayout {
     One,
     /// The replicas are on a second host.
     Overlay,
@@ -28,7 +28,7 @@ pub(super) enum Hosts {
     Encrypted,
 }
 
-impl Hosts {
+impl HostLayout {
     pub(super) const ALL: [Self; 3] = [Self::One, Self::Overlay, Self::Encrypted];
 
     pub(super) fn name(self) -> &'static str {
@@ -50,16 +50,16 @@ impl Deployment {
     pub(super) fn start(
         context: &Comparison<'_>,
         kind: HostKind,
-        hosts: Hosts,
-        has_wire_offloads: bool,
+        hosts: HostLayout,
+        has_underlay_offloads: bool,
     ) -> Result<Self, Error> {
         let name = context.name("apps");
-        let deployment = if hosts == Hosts::One {
+        let deployment = if hosts == HostLayout::One {
             Self::on_one_host(context, &name, kind)?
         } else {
-            let underlay = Underlay { plain: has_wire_offloads, ..Underlay::default() };
+            let underlay = Underlay { plain: has_underlay_offloads, ..Underlay::default() };
             let mut plan = Plan::new(&format!("{name}-"), underlay).host(kind, 1).host(kind, 3);
-            let is_encrypted = hosts == Hosts::Encrypted && kind == HostKind::Heddle;
+            let is_encrypted = hosts == HostLayout::Encrypted && kind == HostKind::Heddle;
             plan.encryption = is_encrypted.then_some(Encryption::Agreed);
             plan.kind = Kind::of_containers(is_encrypted);
             plan.settings.more = service_table();
@@ -76,15 +76,15 @@ impl Deployment {
 
     fn on_one_host(context: &Comparison<'_>, name: &str, kind: HostKind) -> Result<Self, Error> {
         let lab = context.lab;
-        let containers = lab.containers(name, MEMBERS.len())?;
+        let containers = lab.containers(name, CONTAINER_INDICES.len())?;
         if kind == HostKind::Kernel {
-            let addresses = MEMBERS.map(|member| WEB.addresses(member));
+            let addresses = CONTAINER_INDICES.map(|member| WEB.addresses(member));
             bridge::connect(lab, name, 1500, &Member::all(&containers, DEVICE, &addresses))?;
             return Ok(Self { containers, switches: Vec::new() });
         }
         let host = lab.container(name)?;
         let mut config = network::host_table(lab, &host, &[]) + &WEB.tables(&[]);
-        for (member, container) in MEMBERS.into_iter().zip(&containers) {
+        for (member, container) in CONTAINER_INDICES.into_iter().zip(&containers) {
             config += &network::port(&WEB, Kind::of_containers(false), member, container);
         }
         let switch =
@@ -98,14 +98,13 @@ impl Deployment {
         Service { client: &self.containers[0], address: VIP.into(), replicas }
     }
 
-    /// The process IDs of the heddle daemons.
     pub(super) fn pids(&self) -> Vec<u32> {
         self.switches.iter().map(Switch::pid).collect()
     }
 }
 
 fn replica_addresses() -> Vec<IpAddr> {
-    MEMBERS[1..].iter().map(|&member| WEB.member_ips(member)[0]).collect()
+    CONTAINER_INDICES[1..].iter().map(|&member| WEB.member_ips(member)[0]).collect()
 }
 
 fn service_table() -> String {

@@ -12,8 +12,8 @@ use crate::document::{Better, Cost, HEDDLE};
 use crate::lab::Error;
 use crate::lab::overlay::HostKind;
 use crate::lab::traffic::StopOnDrop;
-use deployment::{Deployment, Hosts};
-use programs::{Load, Program};
+use deployment::{Deployment, HostLayout};
+use programs::{Program, RunningPrograms};
 
 const KERNEL: &str = "kernel, nftables DNAT";
 
@@ -21,10 +21,10 @@ struct Workload {
     name: &'static str,
     program: Program,
     /// Whether a busy-looping thread competes for every core during the measurement.
-    is_busy: bool,
+    has_cpu_load: bool,
     /// Whether the veth between the hosts keeps TSO and checksum offload, to resemble a server's NIC.
-    has_wire_offloads: bool,
-    /// The target ratios to the kernel, in the order of [`Hosts::ALL`].
+    has_underlay_offloads: bool,
+    /// The target ratios to the kernel, in the order of [`HostLayout::ALL`].
     targets: [f64; 3],
 }
 
@@ -34,44 +34,45 @@ const WORKLOADS: [Workload; 7] = {
         Workload::new("HTTP, keep-alive", KeepAlive, [1.2, 1.1, 1.0]),
         Workload::new("HTTP, new connections", NewConnections(32), [1.1, 1.1, 1.0]),
         Workload::new("1 MB files, offloads off", LargeFiles, [1.2, 1.0, 1.0]),
-        Workload::new("1 MB files, offloads on", LargeFiles, [1.2, 1.0, 0.5]).with_wire_offloads(),
+        Workload::new("1 MB files, offloads on", LargeFiles, [1.2, 1.0, 0.5])
+            .with_underlay_offloads(),
         Workload::new("one Redis client", Redis, [1.0, 1.0, 0.7]),
-        Workload::new("busy, new connections", NewConnections(1), [1.0, 1.0, 0.7]).busy(),
-        Workload::new("busy, one Redis client", Redis, [1.0, 1.0, 0.7]).busy(),
+        Workload::new("busy, new connections", NewConnections(1), [1.0, 1.0, 0.7]).with_cpu_load(),
+        Workload::new("busy, one Redis client", Redis, [1.0, 1.0, 0.7]).with_cpu_load(),
     ]
 };
 
 impl Workload {
     const fn new(name: &'static str, program: Program, targets: [f64; 3]) -> Self {
-        Self { name, program, is_busy: false, has_wire_offloads: false, targets }
+        Self { name, program, has_cpu_load: false, has_underlay_offloads: false, targets }
     }
 
-    const fn busy(self) -> Self {
-        Self { is_busy: true, ..self }
+    const fn with_cpu_load(self) -> Self {
+        Self { has_cpu_load: true, ..self }
     }
 
-    const fn with_wire_offloads(self) -> Self {
-        Self { has_wire_offloads: true, ..self }
+    const fn with_underlay_offloads(self) -> Self {
+        Self { has_underlay_offloads: true, ..self }
     }
 }
 
 /// A workload on one arrangement of hosts.
 struct Row {
     name: String,
-    hosts: Hosts,
+    hosts: HostLayout,
     workload: &'static Workload,
     target: f64,
 }
 
 /// All rows, in the report's order. A single host has no underlay, and so no row with underlay offloads.
 fn rows() -> impl Iterator<Item = Row> {
-    let rows = Hosts::ALL.into_iter().enumerate().flat_map(|(column, hosts)| {
+    let rows = HostLayout::ALL.into_iter().enumerate().flat_map(|(column, hosts)| {
         WORKLOADS.iter().map(move |workload| {
             let name = format!("{}: {}", hosts.name(), workload.name);
             Row { name, hosts, workload, target: workload.targets[column] }
         })
     });
-    rows.filter(|row| row.hosts != Hosts::One || !row.workload.has_wire_offloads)
+    rows.filter(|row| row.hosts != HostLayout::One || !row.workload.has_underlay_offloads)
 }
 
 pub(super) fn row_names() -> impl Iterator<Item = String> {
@@ -94,13 +95,13 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         // The deployments of heddle and of the kernel, without and with offloads on the underlay.
         let mut deployments = [None, None];
         for row in rows {
-            let has_offloads = row.workload.has_wire_offloads;
+            let has_offloads = row.workload.has_underlay_offloads;
             let start = |kind| Deployment::start(context, kind, hosts, has_offloads);
-            let sides = match &mut deployments[usize::from(has_offloads)] {
-                Some(sides) => sides,
+            let heddle_and_kernel = match &mut deployments[usize::from(has_offloads)] {
+                Some(heddle_and_kernel) => heddle_and_kernel,
                 slot => slot.insert([start(HostKind::Heddle)?, start(HostKind::Kernel)?]),
             };
-            measure_row(context, table, row, sides)?;
+            measure_row(context, table, row, heddle_and_kernel)?;
         }
         if let Some([heddle, _]) = deployments.iter().flatten().next() {
             let workload = format!("{}: no traffic", hosts.name());
@@ -117,21 +118,22 @@ fn measure_row(
     [heddle, kernel]: &[Deployment; 2],
 ) -> Result<(), Error> {
     context.show_progress(&row.name);
-    let Workload { program, is_busy, .. } = *row.workload;
-    let start = |side: &Deployment| Load::start(context.lab, program, &side.service());
+    let Workload { program, has_cpu_load, .. } = *row.workload;
+    let start = |side: &Deployment| RunningPrograms::start(context.lab, program, &side.service());
     let loads = [(HEDDLE, start(heddle)?), (KERNEL, start(kernel)?)];
     let (quantity, unit, cost_unit, cost_scale) = match program {
         Program::LargeFiles => ("throughput", "Gbit/s", "Gbit", 1.0),
         _ => ("requests", "/s", "million requests", 1e6),
     };
-    with_spinners(is_busy, || {
+    with_spinners(has_cpu_load, || {
         context.interleaved(loads.len()).try_for_each(|index| {
             let (subject, load) = &loads[index];
-            let turn = load.run(context.time(), context.cancel)?;
-            let seconds = turn.cpu_seconds / turn.work * cost_scale;
-            let cpu = (!is_busy && seconds.is_finite())
+            let sample = load.run(context.time(), context.cancel)?;
+            let seconds = sample.cpu_seconds / sample.work * cost_scale;
+            let cpu = (!has_cpu_load && seconds.is_finite())
                 .then(|| Cost { seconds, per: cost_unit.to_owned() });
-            let reading = Reading::new(quantity, unit, Better::Higher, turn.work / turn.seconds);
+            let reading =
+                Reading::new(quantity, unit, Better::Higher, sample.work / sample.seconds);
             table.add(&row.name, subject, Reading { cpu, ..reading });
             Ok::<_, Error>(())
         })
@@ -149,8 +151,9 @@ fn measure_row(
 
 /// Runs `work`. With `has_cpu_load`, one busy-looping thread per core runs meanwhile. Threads are used because the scheduler treats them like
 /// processes, and they cannot outlive the benchmark.
-fn with_spinners<T>(is_busy: bool, work: impl FnOnce() -> T) -> T {
-    let count = if is_busy { thread::available_parallelism().map_or(1, usize::from) } else { 0 };
+fn with_spinners<T>(has_cpu_load: bool, work: impl FnOnce() -> T) -> T {
+    let count =
+        if has_cpu_load { thread::available_parallelism().map_or(1, usize::from) } else { 0 };
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);

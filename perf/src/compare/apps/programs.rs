@@ -52,7 +52,7 @@ pub(super) struct Service<'a> {
 }
 
 /// Running servers and their client, which is suspended between measurements. All are killed on drop.
-pub(super) struct Load {
+pub(super) struct RunningPrograms {
     program: Program,
     client: Daemon,
     servers: Vec<Daemon>,
@@ -132,7 +132,7 @@ fn redis_server() -> &'static str {
     if is_in_tools { "redis-check-rdb" } else { "redis-server" }
 }
 
-impl Load {
+impl RunningPrograms {
     /// Starts the programs, and stops the client once its requests arrive.
     pub(super) fn start(lab: &Lab, program: Program, service: &Service<'_>) -> Result<Self, Error> {
         let Service { client, address, replicas } = service;
@@ -242,19 +242,19 @@ mod tests {
 
     use super::*;
 
-    const TURN: Duration = Duration::from_millis(50);
+    const TIME_SLICE: Duration = Duration::from_millis(50);
 
     /// Starts a program with one replica, which shares the client's container.
-    fn start(program: Program) -> (Load, Container, Lab) {
+    fn start(program: Program) -> (RunningPrograms, Container, Lab) {
         let lab = Lab::new(Cancel::new()).unwrap();
         let (container, address) = (lab.container("app").unwrap(), Ipv4Addr::LOCALHOST.into());
         let service =
             Service { client: &container, address, replicas: vec![(&container, address)] };
-        (Load::start(&lab, program, &service).unwrap(), container, lab)
+        (RunningPrograms::start(&lab, program, &service).unwrap(), container, lab)
     }
 
-    fn run_until_progress(load: &Load, lab: &Lab) {
-        assert!((0..100).any(|_| load.run(TURN, lab.cancel()).unwrap().work > 0.0));
+    fn run_until_progress(load: &RunningPrograms, lab: &Lab) {
+        assert!((0..100).any(|_| load.run(TIME_SLICE, lab.cancel()).unwrap().work > 0.0));
     }
 
     #[test]
@@ -268,7 +268,9 @@ mod tests {
             load.servers.iter().for_each(|server| set_paused(server.pid(), true));
             let mut requests = 0.0;
             let mut is_final = || Ok(std::mem::replace(&mut requests, load.work()) == requests);
-            lab.cancel().poll("the last request", 4 * TURN, START_TIMEOUT, &mut is_final).unwrap();
+            lab.cancel()
+                .poll("the last request", 4 * TIME_SLICE, START_TIMEOUT, &mut is_final)
+                .unwrap();
             load.client.stop(Signal::INT);
             let output = load.client.output();
             let total = output.lines().find_map(|line| line.trim().split_once(" requests in "));

@@ -10,12 +10,12 @@ use crate::lab::switch::Switch;
 use crate::lab::traffic::http::Server;
 
 /// The time from the manager's crash until another host reports it dead.
-pub(super) fn failure(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn failure_detection_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     kill_manager(rig, &mut start(rig)?)
 }
 
 /// The time from the restarted manager's first packet until another host reports it alive.
-pub(super) fn recovery(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn recovery_detection_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig)?;
     kill_manager(rig, &mut hosts)?;
     let _switch = Switch::start(&rig.lab, hosts.host(0), rig.heddle, &without_peers(&hosts, 0))?;
@@ -24,7 +24,7 @@ pub(super) fn recovery(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The time from a failed health check on the backend's host until another host reports it.
-pub(super) fn health(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn health_propagation_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let hosts = start(rig)?;
     let server = Server::start(hosts.container(1).netns(), 80, "backend")?;
     let create = "service create front --network web --vip 10.200.1.200 --port 80 --backend web-2 \

@@ -31,15 +31,15 @@ const CHANGES: [(&str, &str, &str); 9] = [
 ];
 
 /// A percentile of the time of an API request among many peers and remotes, for the slowest kind of change.
-pub(super) fn change(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
+pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
     let mut plan = overlay::plan("udp");
     plan.settings.more = large_network("overlay", 2) + &peers_and_remotes();
     let hosts = overlay::start(rig, plan)?;
-    slowest_change(hosts.api(0), &CHANGES, percent, &mut || Ok(()))
+    slowest_request_time(hosts.api(0), &CHANGES, percent, &mut || Ok(()))
 }
 
 /// Repeats each of these API requests, and returns the highest of their latency percentiles. `prepare` runs before each request's repeats.
-pub(super) fn slowest_change(
+pub(super) fn slowest_request_time(
     api: &Path,
     changes: &[(&str, &str, &str)],
     percent: usize,
@@ -56,7 +56,7 @@ pub(super) fn slowest_change(
 }
 
 /// How long a scrape of many ports blocks the control thread, as heddle reports it.
-pub(super) fn metrics(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::Tap), &large_network("bridge", PORTS - 2))?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9477));
     let page = with_sockets(host.host.netns(), address, &|| {
@@ -71,7 +71,7 @@ pub(super) fn metrics(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The time from process start to the first forwarded packet, on a host that is a member of many networks.
-pub(super) fn networks(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration, Error> {
     let network = |number: u32| {
         let subnets = format!("[\"10.{}.{}.0/24\"]", 1 + number / 256, number % 256);
         network::table(&format!("n{number}"), "bridge", &subnets)
@@ -82,7 +82,7 @@ pub(super) fn networks(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The time of the API request that publishes 10,000 ports of a container on a different port range.
-pub(super) fn publish(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn port_publishing_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     const SERVICE: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
         "ports": ["20000-29999:10000-19999"], "backends": [{"endpoint": "p0"}]}"#;
     let host = Host::start(rig, Port::Existing("af_packet"), "")?;
@@ -98,7 +98,7 @@ fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Dura
     }
 }
 
-/// The tables of the network `large` and its in-memory ports.
+/// The TOML tables of the network `large` and its in-memory ports.
 fn large_network(driver: &str, ports: u32) -> String {
     let ports = (0..ports).map(|port| network::memory_port("large", &format!("m{port}")));
     network::table("large", driver, "[\"10.1.0.0/16\"]") + &ports.collect::<String>()

@@ -4,7 +4,7 @@ use std::env;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::Figures;
+use super::Results;
 use super::lan::{self, Lan};
 use super::rig::{Rig, percentile};
 use crate::lab::Error;
@@ -14,7 +14,7 @@ use crate::lab::plugin_proxy::{Call, PluginProxy};
 use crate::lab::process::require;
 
 /// The median by which `docker run --rm` takes longer with heddle, or zero.
-pub(super) fn overhead(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn container_run_overhead(rig: &Rig<'_>) -> Result<Duration, Error> {
     let machine = start_machine(rig, &Lan::build(rig, 2)?.hosts[0], lan::address(1))?;
     machine
         .run("docker network create --driver heddle heddle && docker network create baseline")?;
@@ -28,7 +28,7 @@ pub(super) fn overhead(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The response times of the driver, while containers with a published port start and are removed.
-pub(super) fn driver_calls(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
+pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
     let lan = Lan::build(rig, 2)?;
     let machine = start_machine(rig, &lan.hosts[0], lan::address(1))?;
     let [timed, plugin] =

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use super::control::slowest_change;
+use super::control::slowest_request_time;
 use super::host::{Host, Port};
 use super::rig::{Rig, with_sockets};
 use crate::lab::Error;
@@ -13,8 +13,8 @@ use crate::lab::peers::NETWORK;
 
 const KIND: Kind = Kind::VethByPacketSockets;
 /// UDP sockets per container. Each sends to every socket of the next container, so four containers have 44,100 flows.
-const SOCKETS: u16 = 105;
-const MEMBERS: [u8; 4] = [2, 3, 4, 5];
+const SOCKETS_PER_CONTAINER: u16 = 105;
+const SENDER_INDICES: [u8; 4] = [2, 3, 4, 5];
 const MIN_FLOWS: u64 = 40_000;
 
 /// A service that exists from the start, because adding a network's first service would affect all flows of that network.
@@ -30,19 +30,21 @@ const CHANGES: [(&str, &str, &str); 4] = [
 ];
 
 /// The median time of the slowest kind of change, while other endpoints have active flows through an ACL.
-pub(super) fn change(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let (mut containers, mut tables) = (Vec::new(), IDLE_SERVICE.to_owned());
-    for member in MEMBERS {
+    for member in SENDER_INDICES {
         let container = containers.push_mut(rig.lab.container(&format!("sender{member}"))?);
         tables += &network::port(&NETWORK, KIND, member, container);
         tables += if member % 2 == 0 { "acl = [\"allow any\"]\n" } else { "" };
     }
     let host = Host::start(rig, Port::Created(KIND), &tables)?;
     let mut sockets = Vec::new();
-    for (container, member) in containers.iter().zip(MEMBERS) {
+    for (container, member) in containers.iter().zip(SENDER_INDICES) {
         let first = SocketAddr::new(NETWORK.member_ips(member)[0], 20_000);
-        let addresses =
-            || (0..SOCKETS).map(|offset| SocketAddr::new(first.ip(), first.port() + offset));
+        let addresses = || {
+            (0..SOCKETS_PER_CONTAINER)
+                .map(|offset| SocketAddr::new(first.ip(), first.port() + offset))
+        };
         let bind = || addresses().map(UdpSocket::bind).collect::<io::Result<Vec<_>>>();
         sockets.push((with_sockets(container.netns(), first, &bind)?, Vec::from_iter(addresses())));
     }
@@ -54,7 +56,7 @@ pub(super) fn change(rig: &Rig<'_>) -> Result<Duration, Error> {
         }
         Ok(rig.show(&host.api, "flows")?["total"].as_u64() >= Some(MIN_FLOWS))
     };
-    slowest_change(&host.api, &CHANGES, 50, &mut || {
+    slowest_request_time(&host.api, &CHANGES, 50, &mut || {
         rig.wait("40,000 flows", &mut fill_table).map(drop)
     })
 }

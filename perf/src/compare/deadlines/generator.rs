@@ -14,14 +14,14 @@ use crate::pipeline::measure::on_core;
 const CAPTURE_LENGTH: Duration = Duration::from_millis(300);
 
 /// The time in which 10,007 frames cross the in-memory pipeline.
-pub(super) fn in_memory(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn in_memory_transfer_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
     let source = Source::Stream(Box::new(host.testbed.stream(67)?));
     time_to_receive(rig, &mut Bench::in_memory(rig.cores[1], source)?, 10_007, 1)
 }
 
 /// How late the last frame of a capture is sent, at the original speed or at four times that.
-pub(super) fn replay(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn replay_delay(rig: &Rig<'_>) -> Result<Duration, Error> {
     let frames = [Duration::ZERO, CAPTURE_LENGTH].map(|time| (time, [2; 64]));
     let capture = pcap(frames.into_iter()).map_err(|error| Error::Shown(error.to_string()))?;
     longest([1.0, 4.0], |speed| {
@@ -34,7 +34,11 @@ pub(super) fn replay(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The time in which 19,000 frames cross a running heddle.
-pub(super) fn on_veths(rig: &Rig<'_>, backend: SendBackend, burst: u64) -> Result<Duration, Error> {
+pub(super) fn veth_transfer_time(
+    rig: &Rig<'_>,
+    backend: SendBackend,
+    burst: u64,
+) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::VethByAfXdp), "")?;
     let mut tester = host.testbed.wire(67, backend)?;
     let time = time_to_receive(rig, &mut tester.bench, 19_000, burst)?;

@@ -26,7 +26,7 @@ pub(super) enum Port {
 }
 
 /// The time from process start to the first packet: the best of five starts, after a crash or a stop.
-pub(super) fn restart(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
+pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
     let probes = host.probes(NETWORK.member_ips(1))?;
     longest(SHUTDOWNS, |shutdown| {
@@ -45,14 +45,14 @@ pub(super) fn restart(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
 }
 
 /// The longest forwarding pause in three hot restarts.
-pub(super) fn upgrade(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
+pub(super) fn upgrade_pause(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
     let _traffic = host.probes(NETWORK.member_ips(1))?;
     longest(&mut host.switch, |switch| longest(0..3, |_| rig.upgrade(&host.api, switch)))
 }
 
 /// The time from readiness after a crash to the first packet of a multicast stream.
-pub(super) fn multicast_restart(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn multicast_resume_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     Ok(crash_during_multicast(rig)?.2)
 }
 
@@ -78,7 +78,7 @@ fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2],
 }
 
 /// The longest gap in the host's own traffic on a NIC that it shares with heddle, while heddle starts, reloads, crashes and stops.
-pub(super) fn shared_parent(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn host_traffic_gap(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut host = Host::new(rig)?;
     host.add_veth(1)?;
     let [host_address, _] = NETWORK.addresses(9);
@@ -102,7 +102,7 @@ pub(super) fn shared_parent(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> 
 }
 
 /// The extra one-way latency over a Linux bridge, for a packet after 50 ms without traffic.
-pub(super) fn wake_up(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn wake_up_latency(rig: &Rig<'_>) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
     let baseline = Testbed::new(&rig.lab, rig.heddle, "bridge", rig.cores[1])?;
     let _bridge = LinuxBridge.connect(&baseline)?;
@@ -118,7 +118,7 @@ pub(super) fn wake_up(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The time until a gateway resets a connection, right after another network has flooded its own gateway.
-pub(super) fn gateway_reset(rig: &Rig<'_>, settings: &str) -> Result<Duration, Error> {
+pub(super) fn gateway_reset_time(rig: &Rig<'_>, settings: &str) -> Result<Duration, Error> {
     let neighbour = Network { name: "other", number: 8, ..NETWORK };
     let flooder = [rig.lab.container("flooder")?];
     let host =
@@ -142,7 +142,7 @@ pub(super) fn gateway_reset(rig: &Rig<'_>, settings: &str) -> Result<Duration, E
 }
 
 /// The time from a missing device's return to the first echo reply through it.
-pub(super) fn device_reappears(rig: &Rig<'_>, io: &'static str) -> Result<Duration, Error> {
+pub(super) fn device_recovery_time(rig: &Rig<'_>, io: &'static str) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Existing(io), "")?;
     host.host.run("ip", "link set near1 name renamed")?;
     rig.wait_until_shown(&host.api, "ports", "there is no device")?;
@@ -178,7 +178,7 @@ impl<'a> Host<'a> {
         Ok(Self { rig, switch: None, config, testbed, api: network::api(&rig.lab, &host), host })
     }
 
-    /// Prepares a container's device, and returns its table in the configuration.
+    /// Prepares a container's device, and returns its `[[port]]` table for the configuration file.
     fn port(&self, port: Port, member: u8) -> Result<String, Error> {
         let container = &self.testbed.containers[usize::from(member)];
         let io = match port {

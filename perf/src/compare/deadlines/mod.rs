@@ -34,72 +34,72 @@ type Row = (&'static str, &'static str, u32, fn(&Rig<'_>) -> Result<Duration, Er
 
 #[rustfmt::skip]
 const ROWS: &[Row] = &[
-    ("restart", "first packet, TAP", 100, |rig| host::restart(rig, Created(Tap))),
-    ("restart", "first packet, veth, af_packet", 100, |rig| host::restart(rig, Created(VethByPacketSockets))),
-    ("restart", "first packet, veth, af_xdp", 1000, |rig| host::restart(rig, Created(VethByAfXdp))),
-    ("restart", "first packet, device, af_packet", 100, |rig| host::restart(rig, Existing("af_packet"))),
-    ("restart", "first packet, device, af_xdp", 1000, |rig| host::restart(rig, Existing("af_xdp"))),
-    ("restart", "first packet, overlay, udp", 1000, |rig| overlay::restart(rig, "udp")),
-    ("restart", "first packet, overlay, af_xdp", 1000, |rig| overlay::restart(rig, "af_xdp")),
-    ("restart", "first packet, overlay, encrypted", 5000, overlay::encrypted_restart),
-    ("restart", "first multicast packet", 3000, host::multicast_restart),
+    ("restart", "first packet, TAP", 100, |rig| host::restart_time(rig, Created(Tap))),
+    ("restart", "first packet, veth, af_packet", 100, |rig| host::restart_time(rig, Created(VethByPacketSockets))),
+    ("restart", "first packet, veth, af_xdp", 1000, |rig| host::restart_time(rig, Created(VethByAfXdp))),
+    ("restart", "first packet, device, af_packet", 100, |rig| host::restart_time(rig, Existing("af_packet"))),
+    ("restart", "first packet, device, af_xdp", 1000, |rig| host::restart_time(rig, Existing("af_xdp"))),
+    ("restart", "first packet, overlay, udp", 1000, |rig| overlay::restart_time(rig, "udp")),
+    ("restart", "first packet, overlay, af_xdp", 1000, |rig| overlay::restart_time(rig, "af_xdp")),
+    ("restart", "first packet, overlay, encrypted", 5000, overlay::esp_restart_time),
+    ("restart", "first multicast packet", 3000, host::multicast_resume_time),
     ("restart", "multicast gap while relearning", 200, host::multicast_gap),
-    ("restart", "host's gap, parent, af_packet", 150, |rig| host::shared_parent(rig, "af_packet")),
-    ("restart", "host's gap, parent, af_xdp", 150, |rig| host::shared_parent(rig, "af_xdp")),
-    ("restart", "host's gap, underlay, af_xdp", 150, overlay::shared_underlay),
-    ("upgrade", "pause, TAP", 100, |rig| host::upgrade(rig, Created(Tap))),
-    ("upgrade", "pause, veth, af_packet", 100, |rig| host::upgrade(rig, Created(VethByPacketSockets))),
-    ("upgrade", "pause, veth, af_xdp", 100, |rig| host::upgrade(rig, Created(VethByAfXdp))),
-    ("upgrade", "pause, device, af_packet", 100, |rig| host::upgrade(rig, Existing("af_packet"))),
-    ("upgrade", "pause, device, af_xdp", 100, |rig| host::upgrade(rig, Existing("af_xdp"))),
-    ("upgrade", "pause, 100,000 connections, udp", 100, |rig| overlay::upgrade(rig, "udp")),
-    ("upgrade", "pause, 100,000 connections, af_xdp", 100, |rig| overlay::upgrade(rig, "af_xdp")),
-    ("host", "wake-up of an idle worker", 2, host::wake_up),
-    ("host", "gateway's reset, kernel", 900, |rig| host::gateway_reset(rig, "")),
-    ("host", "gateway's reset, own stack", 900, |rig| host::gateway_reset(rig, "[outside]\nsubnets = []\n")),
-    ("host", "device reappears, af_packet", 1000, |rig| host::device_reappears(rig, "af_packet")),
-    ("host", "device reappears, af_xdp", 1000, |rig| host::device_reappears(rig, "af_xdp")),
-    ("control", "API change, median", 10, |rig| control::change(rig, 50)),
-    ("control", "API change, maximum", 500, |rig| control::change(rig, 100)),
-    ("control", "reading the metrics of 1,003 ports", 100, control::metrics),
-    ("flows", "API change with 40,000 offloaded flows, median", 10, flows::change),
-    ("size", "start with 500 networks", 10_000, control::networks),
-    ("size", "publishing 10,000 ports", 1000, control::publish),
-    ("overlay", "container moves", 1000, overlay::container_moves),
-    ("overlay", "host renumbered, udp", 1000, |rig| overlay::renumber(rig, "udp")),
-    ("overlay", "host renumbered, af_xdp", 1000, |rig| overlay::renumber(rig, "af_xdp")),
-    ("overlay", "address restored, udp", 1000, |rig| overlay::address_restored(rig, "udp")),
-    ("overlay", "address restored, af_xdp", 1000, |rig| overlay::address_restored(rig, "af_xdp")),
-    ("overlay", "gap while publishing", 200, |rig| overlay::publish(rig, None)),
-    ("overlay", "gap while publishing, encrypted", 200, |rig| overlay::publish(rig, Some(Agreed))),
-    ("overlay", "rekeying interval, set to 1 s", 2000, overlay::rekeying),
-    ("cluster", "killed host is reported dead", 5000, cluster::failure),
-    ("cluster", "restarted host is reported alive", 1000, cluster::recovery),
-    ("cluster", "backend's health reaches a peer", 1000, cluster::health),
-    ("docker", "container run, over Docker's bridge", 100, docker::overhead),
-    ("generator", "19,000 frames at 20 kpps, af_xdp", 1000, |rig| generator::on_veths(rig, AfXdp, 1)),
-    ("generator", "19,000 frames at 20 kpps, af_packet", 1000, |rig| generator::on_veths(rig, PacketSocket, 7)),
-    ("generator", "10,007 frames at 20 kpps, memory", 2000, generator::in_memory),
-    ("generator", "delay of a replay's last frame", 100, generator::replay),
+    ("restart", "host's gap, parent, af_packet", 150, |rig| host::host_traffic_gap(rig, "af_packet")),
+    ("restart", "host's gap, parent, af_xdp", 150, |rig| host::host_traffic_gap(rig, "af_xdp")),
+    ("restart", "host's gap, underlay, af_xdp", 150, overlay::host_traffic_gap),
+    ("upgrade", "pause, TAP", 100, |rig| host::upgrade_pause(rig, Created(Tap))),
+    ("upgrade", "pause, veth, af_packet", 100, |rig| host::upgrade_pause(rig, Created(VethByPacketSockets))),
+    ("upgrade", "pause, veth, af_xdp", 100, |rig| host::upgrade_pause(rig, Created(VethByAfXdp))),
+    ("upgrade", "pause, device, af_packet", 100, |rig| host::upgrade_pause(rig, Existing("af_packet"))),
+    ("upgrade", "pause, device, af_xdp", 100, |rig| host::upgrade_pause(rig, Existing("af_xdp"))),
+    ("upgrade", "pause, 100,000 connections, udp", 100, |rig| overlay::upgrade_pause(rig, "udp")),
+    ("upgrade", "pause, 100,000 connections, af_xdp", 100, |rig| overlay::upgrade_pause(rig, "af_xdp")),
+    ("host", "wake-up of an idle worker", 2, host::wake_up_latency),
+    ("host", "gateway's reset, kernel", 900, |rig| host::gateway_reset_time(rig, "")),
+    ("host", "gateway's reset, own stack", 900, |rig| host::gateway_reset_time(rig, "[outside]\nsubnets = []\n")),
+    ("host", "device reappears, af_packet", 1000, |rig| host::device_recovery_time(rig, "af_packet")),
+    ("host", "device reappears, af_xdp", 1000, |rig| host::device_recovery_time(rig, "af_xdp")),
+    ("control", "API change, median", 10, |rig| control::config_change_time(rig, 50)),
+    ("control", "API change, maximum", 500, |rig| control::config_change_time(rig, 100)),
+    ("control", "reading the metrics of 1,003 ports", 100, control::metrics_scrape_time),
+    ("flows", "API change with 40,000 offloaded flows, median", 10, flows::config_change_time),
+    ("size", "start with 500 networks", 10_000, control::start_time_with_many_networks),
+    ("size", "publishing 10,000 ports", 1000, control::port_publishing_time),
+    ("overlay", "container moves", 1000, overlay::container_move_time),
+    ("overlay", "host renumbered, udp", 1000, |rig| overlay::address_change_time(rig, "udp")),
+    ("overlay", "host renumbered, af_xdp", 1000, |rig| overlay::address_change_time(rig, "af_xdp")),
+    ("overlay", "address restored, udp", 1000, |rig| overlay::address_recovery_time(rig, "udp")),
+    ("overlay", "address restored, af_xdp", 1000, |rig| overlay::address_recovery_time(rig, "af_xdp")),
+    ("overlay", "gap while publishing", 200, |rig| overlay::port_publishing_gap(rig, None)),
+    ("overlay", "gap while publishing, encrypted", 200, |rig| overlay::port_publishing_gap(rig, Some(Agreed))),
+    ("overlay", "rekeying interval, set to 1 s", 2000, overlay::mean_rekey_interval),
+    ("cluster", "killed host is reported dead", 5000, cluster::failure_detection_time),
+    ("cluster", "restarted host is reported alive", 1000, cluster::recovery_detection_time),
+    ("cluster", "backend's health reaches a peer", 1000, cluster::health_propagation_time),
+    ("docker", "container run, over Docker's bridge", 100, docker::container_run_overhead),
+    ("generator", "19,000 frames at 20 kpps, af_xdp", 1000, |rig| generator::veth_transfer_time(rig, AfXdp, 1)),
+    ("generator", "19,000 frames at 20 kpps, af_packet", 1000, |rig| generator::veth_transfer_time(rig, PacketSocket, 7)),
+    ("generator", "10,007 frames at 20 kpps, memory", 2000, generator::in_memory_transfer_time),
+    ("generator", "delay of a replay's last frame", 100, generator::replay_delay),
 ];
 
 /// A group of measurements that share a slow setup: its name, its maximum number of repeats, and the function that measures.
-type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>);
+type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<(), Error>);
 
 const SCENARIOS: [Scenario; 3] = [
-    ("docker", 3, docker::driver_calls),
+    ("docker", 3, docker::time_driver_calls),
     ("swarm", 3, swarm::measure),
     ("scale", 1, scale::measure),
 ];
 
 /// Collects a scenario's figures. Lower is better for all of them.
-struct Figures<'a, 'b> {
+struct Results<'a, 'b> {
     group: &'static str,
     is_quick: bool,
     table: &'a mut Table<'b>,
 }
 
-impl Figures<'_, '_> {
+impl Results<'_, '_> {
     fn add(
         &mut self,
         workload: &str,
@@ -119,7 +119,6 @@ impl Figures<'_, '_> {
     }
 }
 
-/// The names of the groups of rows.
 pub(super) fn groups() -> impl Iterator<Item = &'static str> {
     let groups = ROWS.chunk_by(|row, next| row.0 == next.0).map(|rows| rows[0].0);
     let has_no_rows = |group: &&str| ROWS.iter().all(|row| row.0 != *group);
@@ -135,7 +134,7 @@ pub(super) fn measure(
     let mut failures = Vec::new();
     let mut repeat = |group, name: &str, repeats: usize, measure: &Measure<'_>| {
         context.show_progress(name);
-        let figures = &mut Figures { group, is_quick: context.options.quick, table };
+        let figures = &mut Results { group, is_quick: context.options.quick, table };
         let result = (0..repeats.min(context.length.repeats)).try_for_each(|_| {
             let lab = Lab::new(context.cancel.clone())?;
             measure(&Rig { lab, heddle: &context.options.heddle, cores: context.cores }, figures)?;
@@ -161,4 +160,4 @@ pub(super) fn measure(
 }
 
 /// A function that performs one repeat of a measurement and records its results.
-type Measure<'a> = dyn Fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error> + 'a;
+type Measure<'a> = dyn Fn(&Rig<'_>, &mut Results<'_, '_>) -> Result<(), Error> + 'a;

@@ -12,9 +12,9 @@ use crate::lab::traffic::Pair;
 use crate::lab::underlay::{DEVICE, Underlay};
 
 /// The time from readiness to the first packet: after a crash, a stop, and a crash with a new MAC address.
-pub(super) fn restart(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn restart_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut hosts = start(rig, plan(io))?;
-    let probes = probes(rig, &hosts)?;
+    let probes = start_probes(rig, &hosts)?;
     let cases: [(Shutdown, bool); 3] =
         [(Switch::kill, false), (Switch::stop, false), (Switch::kill, true)];
     longest(cases, |(shutdown, has_new_mac)| {
@@ -29,7 +29,7 @@ pub(super) fn restart(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
 }
 
 /// The time from process start to the first packet with new keys, after a crash of one host and a stop of the other.
-pub(super) fn encrypted_restart(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn esp_restart_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig, Plan { encryption: Some(Encryption::Agreed), ..plan("udp") })?;
     longest(SHUTDOWNS.into_iter().enumerate(), |(host, shutdown)| {
         hosts.take(host).map_or(Ok(()), shutdown)?;
@@ -40,19 +40,19 @@ pub(super) fn encrypted_restart(rig: &Rig<'_>) -> Result<Duration, Error> {
 }
 
 /// The longest gap in the host's own traffic on an AF_XDP underlay, while heddle crashes, stops and starts.
-pub(super) fn shared_underlay(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn host_traffic_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig, plan("af_xdp"))?;
     let (probe, started) = (Probe::start(rig, &host_pair(&hosts))?, Instant::now());
     for shutdown in SHUTDOWNS {
         hosts.take(1).map_or(Ok(()), shutdown)?;
         hosts.launch(&rig.lab, rig.heddle, 1)?;
-        reach(rig, &hosts, [0, 1])?;
+        time_to_reach(rig, &hosts, [0, 1])?;
     }
     probe.longest_gap(rig, started)
 }
 
 /// The longest pause in upgrades of both hosts, with encryption and 100,000 conntrack entries.
-pub(super) fn upgrade(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn upgrade_pause(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan(io) };
     let ports = "{ target = 80, protocol = \"udp\" }, { target = 81, protocol = \"udp\" }";
     plan.settings.more = service(&plan, ports) + "idle = { udp = \"5m\" }\n";
@@ -68,22 +68,22 @@ pub(super) fn upgrade(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
         })?;
         Ok(rig.show(hosts.api(0), "connections")?["omitted"].as_u64() >= Some(100_000))
     })?;
-    let _traffic = probes(rig, &hosts)?;
+    let _traffic = start_probes(rig, &hosts)?;
     let apis = [0, 1].map(|host| hosts.api(host).to_owned());
     longest(apis.iter().zip(hosts.switches()), |(api, switch)| rig.upgrade(api, switch))
 }
 
 /// The time from the reload that moves a container to another host until containers on all hosts reach it.
-pub(super) fn container_moves(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn container_move_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig, plan("udp").host(HostKind::Heddle, 2))?;
     longest([1, 0], |host| {
         hosts.relocate(&rig.lab, 3, host)?;
-        (0..3).map(|client| reach(rig, &hosts, [client, 3])).sum()
+        (0..3).map(|client| time_to_reach(rig, &hosts, [client, 3])).sum()
     })
 }
 
 /// The time from the reload that changes a host's address until the containers reach each other again.
-pub(super) fn renumber(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn address_change_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut plan = plan(io);
     let mut hosts = start(rig, plan.clone())?;
     let address = plan.underlay.address(6);
@@ -92,11 +92,11 @@ pub(super) fn renumber(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     plan.renumbered.insert(1, address);
     hosts.replan(plan)?;
     let reload_time = rig.wait_until_shown(hosts.api(0), "peers", &address.to_string())?;
-    Ok(reload_time + reach(rig, &hosts, [0, 1])?)
+    Ok(reload_time + time_to_reach(rig, &hosts, [0, 1])?)
 }
 
 /// The time from restoring the underlay's IP address to the first packet, whether or not heddle had noticed its removal.
-pub(super) fn address_restored(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+pub(super) fn address_recovery_time(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut plan = plan(io);
     plan.settings.finds_address = true;
     let (address, hosts) = (plan.host_address(0), start(rig, plan)?);
@@ -112,11 +112,14 @@ pub(super) fn address_restored(rig: &Rig<'_>, io: &str) -> Result<Duration, Erro
 }
 
 /// The longest traffic gap while publishing the first port switches the underlay to AF_XDP, and removing the last switches it back.
-pub(super) fn publish(rig: &Rig<'_>, encryption: Option<Encryption>) -> Result<Duration, Error> {
+pub(super) fn port_publishing_gap(
+    rig: &Rig<'_>,
+    encryption: Option<Encryption>,
+) -> Result<Duration, Error> {
     let mut plan = Plan { encryption, ..plan("auto") };
     plan.settings.underlay += "direct_return = true\n";
     let mut hosts = start(rig, plan.clone())?;
-    let (probes, started) = (probes(rig, &hosts)?, Instant::now());
+    let (probes, started) = (start_probes(rig, &hosts)?, Instant::now());
     let service_table = service(&plan, "{ target = 80, published = 8080 }");
     for (tables, io) in [(service_table, "\"af_xdp"), (String::new(), "\"udp (")] {
         plan.settings.more = tables;
@@ -129,12 +132,12 @@ pub(super) fn publish(rig: &Rig<'_>, encryption: Option<Encryption>) -> Result<D
 }
 
 /// The mean time between new outbound SAs, with a rotation time of one second.
-pub(super) fn rekeying(rig: &Rig<'_>) -> Result<Duration, Error> {
+pub(super) fn mean_rekey_interval(rig: &Rig<'_>) -> Result<Duration, Error> {
     const ROTATIONS: u32 = 5;
     let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan("udp") };
     plan.settings.more = "[encryption]\nrotate = { time = \"1s\" }\n".to_owned();
     let hosts = start(rig, plan)?;
-    let _traffic = probes(rig, &hosts)?;
+    let _traffic = start_probes(rig, &hosts)?;
     let spi = || -> Result<_, Error> {
         let report = rig.show(hosts.api(0), "sas")?;
         let mut sas = report["sas"].as_array().into_iter().flatten();
@@ -165,17 +168,21 @@ pub(super) fn start(rig: &Rig<'_>, plan: Plan) -> Result<Topology, Error> {
             rig.wait_until_shown(hosts.api(host), "sas", "\"out\"")?;
         }
     }
-    reach(rig, &hosts, [0, 1])?;
+    time_to_reach(rig, &hosts, [0, 1])?;
     Ok(hosts)
 }
 
 /// The time until one container reaches another over IPv4 and IPv6.
-fn reach(rig: &Rig<'_>, hosts: &Topology, [client, server]: [usize; 2]) -> Result<Duration, Error> {
+fn time_to_reach(
+    rig: &Rig<'_>,
+    hosts: &Topology,
+    [client, server]: [usize; 2],
+) -> Result<Duration, Error> {
     Family::BOTH.into_iter().map(|family| rig.reach(&hosts.pair(client, server, family))).sum()
 }
 
 /// Starts UDP flows to the second container over IPv4 and IPv6, and one flow in the reverse direction.
-fn probes(rig: &Rig<'_>, hosts: &Topology) -> Result<[Probe; 3], Error> {
+fn start_probes(rig: &Rig<'_>, hosts: &Topology) -> Result<[Probe; 3], Error> {
     let start = |from: usize, family| Probe::start(rig, &hosts.pair(from, 1 - from, family));
     Ok([start(0, Family::V4)?, start(0, Family::V6)?, start(1, Family::V4)?])
 }
@@ -185,7 +192,7 @@ fn host_pair(hosts: &Topology) -> Pair<'_> {
     Pair { client, server, address: hosts.plan().host_address(1) }
 }
 
-/// The table of a service whose backend is the second container.
+/// The `[[service]]` table of a service whose backend is the second container.
 fn service(plan: &Plan, ports: &str) -> String {
     let [backend, _] = plan.addresses(1);
     format!(

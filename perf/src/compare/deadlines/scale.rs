@@ -7,7 +7,7 @@ use std::{fs, thread};
 
 use serde_json::Value;
 
-use super::Figures;
+use super::Results;
 use super::footprint::{self, Memory};
 use super::lan::{self, Lan};
 use super::rig::{Rig, longest, with_sockets};
@@ -20,7 +20,7 @@ const HOSTS: usize = 100;
 const QUICK_HOSTS: usize = 20;
 const MANAGERS: usize = 3;
 /// How many hosts join or attach at once. All share this machine's cores.
-const BATCH: usize = 5;
+const CONCURRENT_JOINS: usize = 5;
 const CHANGES: usize = 5;
 /// The time from the last change to the measurement of idle hosts.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
@@ -29,20 +29,20 @@ const IDLE_TIME: Duration = Duration::from_secs(60);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 const PORT: u16 = 7;
 
-struct Scale<'a> {
+struct LargeCluster<'a> {
     rig: &'a Rig<'a>,
     cluster: Cluster<'a>,
     hosts: usize,
 }
 
-/// A container's socket, and its address.
+/// A container's UDP socket, and the address at which other containers reach that socket.
 type Endpoint = (UdpSocket, SocketAddr);
 
-pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
+pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
     let hosts = if figures.is_quick { QUICK_HOSTS } else { HOSTS };
     let cluster = Cluster::start(&rig.lab, rig.heddle, Lan::build(rig, hosts)?.hosts, lan::DEVICE)?;
-    let (mut scale, started) = (Scale { rig, cluster, hosts }, Instant::now());
-    scale.cluster.form(lan::address(0), MANAGERS, BATCH)?;
+    let (mut scale, started) = (LargeCluster { rig, cluster, hosts }, Instant::now());
+    scale.cluster.form(lan::address(0), MANAGERS, CONCURRENT_JOINS)?;
     let is_alive = |member: &Value| member["state"] == "alive";
     (0..hosts)
         .try_for_each(|host| scale.wait_for(host, ["cluster", "members"], hosts, is_alive))?;
@@ -53,7 +53,7 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<()
     scale.create_service()?;
     thread::sleep(SETTLING_TIME);
     scale.measure_idle(figures)?;
-    let slowest_change = longest(0..CHANGES, |number| scale.change(number, &endpoints))?;
+    let slowest_change = longest(0..CHANGES, |number| scale.time_attach(number, &endpoints))?;
     figures.add_time("a new container reaches all, slowest", slowest_change, Some(2000.0));
     for (workload, message) in [
         ("hosts declared dead", "cluster host is dead"),
@@ -65,13 +65,13 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<()
     scale.cluster.switches.iter_mut().flatten().try_for_each(Switch::check)
 }
 
-impl Scale<'_> {
-    /// Gives each host a container, and waits for the keys of all pairs.
+impl LargeCluster<'_> {
+    /// Gives each host a container, and waits until all pairs of hosts have negotiated ESP keys.
     fn attach(&self) -> Result<Vec<Endpoint>, Error> {
         self.cluster
             .run(0, "network create web --driver overlay --encrypted --subnet 10.0.0.0/16")?;
         let (hosts, mut endpoints): (Vec<_>, _) = ((0..self.hosts).collect(), Vec::new());
-        for batch in hosts.chunks(BATCH) {
+        for batch in hosts.chunks(CONCURRENT_JOINS) {
             endpoints.extend(concurrently(batch, |&host| {
                 let mut is_known = || Ok(self.cluster.run(host, "network ls")?.contains("web"));
                 self.rig.wait_long("the network", &mut is_known)?;
@@ -95,10 +95,10 @@ impl Scale<'_> {
             .try_for_each(|host| self.wait_for(host, ["services", "services"], 1, |_| true))
     }
 
-    fn measure_idle(&self, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
+    fn measure_idle(&self, figures: &mut Results<'_, '_>) -> Result<(), Error> {
         let pids: Vec<_> = self.cluster.switches.iter().flatten().map(Switch::pid).collect();
-        let mut shares = cpu::percent_of_core(&pids, IDLE_TIME, self.rig.lab.cancel())?;
-        let (managers, workers) = shares.split_at_mut(MANAGERS);
+        let mut cpu_percentages = cpu::percent_of_core(&pids, IDLE_TIME, self.rig.lab.cancel())?;
+        let (managers, workers) = cpu_percentages.split_at_mut(MANAGERS);
         workers.sort_by(f64::total_cmp);
         let cpu = ("CPU", "% of a core");
         figures.add("idle worker, median", cpu, workers[workers.len() / 2], None);
@@ -114,7 +114,7 @@ impl Scale<'_> {
     }
 
     /// The time from the command that creates a container until it has had a reply from all others.
-    fn change(&self, number: usize, peers: &[Endpoint]) -> Result<Duration, Error> {
+    fn time_attach(&self, number: usize, peers: &[Endpoint]) -> Result<Duration, Error> {
         let (started, host) = (Instant::now(), number * (peers.len() - 1) / (CHANGES - 1));
         let (socket, _) = self.add_container(host, &format!("new-{number}"))?;
         let mut unanswered: Vec<_> = peers.iter().collect();

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use super::Figures;
+use super::Results;
 use super::docker::{retry, start_machine};
 use super::lan::{self, Lan};
 use super::requests::{self, Request, Requests};
@@ -35,7 +35,7 @@ struct Swarm<'a> {
     lan: Lan,
 }
 
-pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
+pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
     let swarm = Swarm::start(rig)?;
     let requests =
         Requests::start(swarm.lan.hosts[NODES].netns(), (0..NODES).map(server_at).collect())?;

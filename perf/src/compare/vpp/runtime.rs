@@ -13,7 +13,7 @@ impl Runtime {
     pub(super) fn parse(text: &str) -> Self {
         let mut runtime = Self::default();
         let worker = text.lines().skip_while(|line| !line.starts_with("Thread 1 "));
-        for (name, packets, cycles_each) in worker.filter_map(node) {
+        for (name, packets, cycles_each) in worker.filter_map(parse_node_line) {
             if name.starts_with("pg") && name.ends_with("-tx") {
                 runtime.sent += packets;
             } else if name != "pg-input" {
@@ -25,7 +25,7 @@ impl Runtime {
 }
 
 /// A node's name, packets, and cycles per packet. Its state may have several words.
-fn node(line: &str) -> Option<(&str, u64, f64)> {
+fn parse_node_line(line: &str) -> Option<(&str, u64, f64)> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [name, _, .., _calls, packets, _suspends, cycles, _per_call] = words[..] else {
         return None;

@@ -61,8 +61,8 @@ impl Variant {
         host: Container,
         tables: &str,
     ) -> Result<Instance, Error> {
-        let running = Instance::spawn(testbed, host, &[], &(self.setting().to_owned() + tables))?;
-        testbed.wait().map(|()| running)
+        let instance = Instance::spawn(testbed, host, &[], &(self.setting().to_owned() + tables))?;
+        testbed.wait().map(|()| instance)
     }
 
     /// Connects both containers of a testbed, with `extra` appended to the configuration.
@@ -98,12 +98,12 @@ impl Heddle {
     pub(crate) fn start(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance, Error> {
         let cores = if self.pinned { &[testbed.core][..] } else { &[] };
         let tables = bridge_tables(testbed, self.kind) + extra;
-        let running = Instance::spawn(testbed, testbed.host()?, cores, &tables)?;
-        testbed.wait().map(|()| running)
+        let instance = Instance::spawn(testbed, testbed.host()?, cores, &tables)?;
+        testbed.wait().map(|()| instance)
     }
 }
 
-/// The tables of a network that has both containers of a testbed.
+/// The TOML tables of a bridge network that contains both containers of a testbed.
 fn bridge_tables(testbed: &Testbed<'_>, kind: Kind) -> String {
     Network { kinds: [kind; 2], ..NETWORK }.tables(&testbed.containers)
 }

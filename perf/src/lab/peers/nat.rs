@@ -119,7 +119,7 @@ pub(super) fn restrict_ports(server: &Container) -> Result<(), Error> {
     server.set_sysctl("ipv4/ip_local_port_range", &format!("{first} {last}"))
 }
 
-/// Starts heddle with a service that has these further `keys`.
+/// Starts heddle with a service whose `[[service]]` table has these additional TOML `keys`.
 pub(crate) fn service(testbed: &Testbed<'_>, variant: Variant, keys: &str) -> ConnectResult {
     restrict_ports(&testbed.containers[1])?;
     let (address, replicas) = (NETWORK.member_ips(198)[0], create_replicas(testbed)?);

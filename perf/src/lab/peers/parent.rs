@@ -9,7 +9,7 @@ use crate::lab::network::{self, DEVICE};
 
 const PARENT: &str = "lan0";
 
-/// heddle, with this `io` on the parent.
+/// Connects the container through heddle, with this I/O mode on the parent device.
 pub(crate) fn heddle(testbed: &Testbed<'_>, variant: Variant, io: &str) -> ConnectResult {
     let port = network::port(&NETWORK, variant.kind(), 0, &testbed.containers[0]);
     let tables = format!("{}parent = \"{PARENT}\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));

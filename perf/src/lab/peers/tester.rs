@@ -12,7 +12,7 @@ use crate::lab::{Cancel, Error};
 /// Flows between the two containers, which differ in their source ports.
 const FLOWS: u32 = 64;
 
-/// A tester that sends on the first container's device and verifies what arrives on the second's.
+/// A packet generator that sends on the first container's device and verifies what arrives on the second's.
 pub struct AttachedTester {
     /// The packet generator and sink.
     pub bench: Bench,

@@ -38,21 +38,12 @@ pub const CONNECT: Duration = Duration::from_secs(3);
 
 /// Why traffic failed.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// A namespace could not be entered.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// A socket operation failed.
     #[error("cannot {operation} {address}: {source}")]
-    Socket {
-        /// The operation, as a verb.
-        operation: &'static str,
-        /// The local or remote address.
-        address: SocketAddr,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// Frames cannot be captured.
+    Socket { operation: &'static str, address: SocketAddr, source: io::Error },
     #[error("cannot capture frames: {0}")]
     Listen(io::Error),
     /// A TCP stream made no progress for its stall timeout, by default [`STALL`].
@@ -60,34 +51,24 @@ pub enum Error {
     Stalled {
         /// The stream's number, from zero.
         stream: usize,
-        /// The address that the client connected to.
         address: SocketAddr,
-        /// The bytes transferred before the stall.
         bytes: u64,
     },
-    /// A TCP stream delivered a wrong byte.
     #[error("stream {stream} to {address} is corrupt at byte {offset}")]
     Damaged {
         /// The stream's number, from zero.
         stream: usize,
-        /// The address that the client connected to.
         address: SocketAddr,
-        /// The offset of the first wrong byte.
         offset: u64,
     },
-    /// A TCP stream ended before all sent bytes had arrived.
     #[error("stream {stream} to {address} delivered {received} of {sent} bytes")]
     Short {
         /// The stream's number, from zero.
         stream: usize,
-        /// The address that the client connected to.
         address: SocketAddr,
-        /// The bytes sent.
         sent: u64,
-        /// The bytes received.
         received: u64,
     },
-    /// The lab was cancelled.
     #[error("cancelled")]
     Cancelled,
 }

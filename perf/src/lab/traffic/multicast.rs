@@ -15,7 +15,6 @@ const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 67, 1);
 /// A transient link-local group (RFC 4291, 2.7).
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0, 0x67);
 
-/// How long to wait for a datagram.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A multicast sender or receiver: its namespace, device and address.

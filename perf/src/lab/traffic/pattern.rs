@@ -57,15 +57,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_range_matches_the_same_range_of_a_full_fill() {
+    fn payload_pattern_at_any_offset_matches_the_pattern_generated_from_zero() {
         let pattern = Pattern::new(7);
         let mut reference = [0; 257];
         pattern.fill(0, &mut reference);
         for offset in 0..67 {
             for length in [0, 1, 7, 8, 9, 67] {
-                let mut piece = vec![0; length];
-                pattern.fill(offset as u64, &mut piece);
-                assert_eq!(piece, reference[offset..offset + length], "{offset} {length}");
+                let mut range_bytes = vec![0; length];
+                pattern.fill(offset as u64, &mut range_bytes);
+                assert_eq!(range_bytes, reference[offset..offset + length], "{offset} {length}");
             }
         }
     }

@@ -1,5 +1,4 @@
-//! A real worker thread with one busy port, which generates its own frames, and any number of idle
-//! ports.
+//! A real worker thread with one busy port, which generates its own frames, and any number of idle ports.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;

@@ -82,9 +82,9 @@ fn relearn(table: &Table, endpoint: u32, key: Key) -> bool {
 fn sweep(table: &Arc<Table>) -> f64 {
     let mut sweeper = Sweeper::new(Arc::clone(table));
     let started = Instant::now();
-    let retired = sweeper.sweep(sweeper.buckets(), |row| row.seen.age(Tick(1)) <= 300);
+    let expired_entries = sweeper.sweep(sweeper.buckets(), |row| row.seen.age(Tick(1)) <= 300);
     let seconds = started.elapsed().as_secs_f64();
-    sweeper.recycle(retired);
+    sweeper.recycle(expired_entries);
     seconds * 1e3
 }
 

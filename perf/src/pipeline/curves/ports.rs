@@ -30,8 +30,8 @@ pub(in crate::pipeline) const DESCRIPTION: &str = "\
 impl Point {
     pub(super) fn cells(&self) -> [String; 3] {
         let share = self.share.spread.median;
-        let mark = if share >= MIN_CPU_SHARE { "" } else { " DISTURBED" };
-        let share = format!("{share:.3}{mark}");
+        let disturbed_suffix = if share >= MIN_CPU_SHARE { "" } else { " DISTURBED" };
+        let share = format!("{share:.3}{disturbed_suffix}");
         [self.ports.to_string(), self.clocks.spread.to_string(), share]
     }
 }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_port_is_served_among_idle_ones() {
+    fn worker_forwards_from_one_busy_port_among_many_idle_ports() {
         let point = point(0, 67, 257).unwrap();
         assert!(point.ports == 67 && point.clocks.spread.low > 0.0);
     }

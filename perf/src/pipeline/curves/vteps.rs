@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn vtep_point_has_positive_times_and_size() {
+    fn vtep_benchmark_reports_positive_times_and_table_size() {
         let point = point(2, 257).unwrap();
         let times = [&point.lookup_ns, &point.move_us].map(|time| time.spread.low);
         assert!(times[0] > 0.0 && times[1] > 0.0 && point.bytes > 0, "{point:?}");

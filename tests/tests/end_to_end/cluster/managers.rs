@@ -25,7 +25,7 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     let file: toml::Table = bed.configuration(0).parse().unwrap();
     let state = PathBuf::from(file["host"]["state"].as_str().unwrap());
     bed.stop(0, Exit::Stopped);
-    let disk = Disk::mount(state);
+    let disk = SmallTmpfs::mount(state);
     bed.launch(0);
     bed.reconfigure(0, |text| without_objects(&text));
     bed.on(0).run("cluster init");
@@ -71,9 +71,9 @@ fn leader(bed: &Testbed<Overlay>, host: usize) -> Option<usize> {
 }
 
 /// A small tmpfs that is mounted over a directory until it is dropped.
-struct Disk(PathBuf);
+struct SmallTmpfs(PathBuf);
 
-impl Disk {
+impl SmallTmpfs {
     fn mount(directory: PathBuf) -> Self {
         let mount_args = ["-t", "tmpfs", "-o", "size=8m", "heddle-test"];
         stdout_of(Command::new("mount").args(mount_args).arg(&directory));
@@ -90,7 +90,7 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for SmallTmpfs {
     fn drop(&mut self) {
         _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }

@@ -36,7 +36,7 @@ fn a_host_restarts_while_the_manager_is_down() {
     assert_eq!(bed.pings_lost([1, 2], Family::V4, 56), 0, "forwarding needs no manager");
     bed.stop(2, Exit::Killed);
     for host in [2, 0] {
-        // The host starts with the plan's whole file, including its peers.
+        // The host restarts with its original configuration file, which includes the static peers.
         bed.launch(host);
         bed.reconfigure(host, |text| without_peers(&text));
         bed.wait_for_ping([1, host]);
@@ -82,7 +82,7 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
 }
 
 #[test]
-fn a_host_without_endpoints_reaches_the_overlay_that_its_file_defines() {
+fn a_host_without_endpoints_reaches_an_overlay_from_its_config_file() {
     let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
     let network = "[[network]]\nname = 'app'\ndriver = 'overlay'\nencrypted = true\nsubnets = ['10.50.0.0/24']";
     bed.reconfigure_all(|text| without_objects(text) + "\n" + network);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const ROLLED_BACK: &str = "its state directory was rolled back";
+const ROLLBACK_MESSAGE: &str = "its state directory was rolled back";
 
 /// Runs `change`, and then restarts the hosts together with their state directories from before.
 fn roll_back<T>(hosts: &[&Machine], change: impl FnOnce() -> T) -> T {
@@ -13,9 +13,9 @@ fn roll_back<T>(hosts: &[&Machine], change: impl FnOnce() -> T) -> T {
         }
         hosts.iter().for_each(|host| host.start_heddle());
     };
-    while_stopped(format!("cp -a {STATE} /var/lib/copy"));
+    while_stopped(format!("cp -a {STATE_DIRECTORY} /var/lib/copy"));
     let result = change();
-    while_stopped(format!("rm -r {STATE} && mv /var/lib/copy {STATE}"));
+    while_stopped(format!("rm -r {STATE_DIRECTORY} && mv /var/lib/copy {STATE_DIRECTORY}"));
     result
 }
 
@@ -31,10 +31,10 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
     let new_subnets = roll_back(&[a], || {
         let new_subnets = create_networks(b, "later");
         // The creating host lists a new network before it has stored the managers' state that contains the network.
-        b.retry(&format!("grep later-2 {STATE}/cluster.json"));
+        b.retry(&format!("grep later-2 {STATE_DIRECTORY}/cluster.json"));
         new_subnets
     });
-    wait_for_log(a, ROLLED_BACK);
+    wait_for_log(a, ROLLBACK_MESSAGE);
     wait_for_backends(a, 2);
 
     a.run("heddle cluster recover");
@@ -81,11 +81,12 @@ fn a_rollback_of_all_managers_is_detected_through_a_worker() {
     let new_subnets = roll_back(&[a, b, c], || {
         let new_subnets: Vec<_> =
             (0..5).flat_map(|n| create_networks(worker, &format!("n{n}"))).collect();
-        worker.retry(&format!("grep n4-2 {STATE}/cluster.json"));
+        worker.retry(&format!("grep n4-2 {STATE_DIRECTORY}/cluster.json"));
         new_subnets
     });
     wait_within("two leaders have stopped", CONVERGENCE_TIMEOUT, || {
-        let has_stopped = |host: &&&Machine| host.run("cat /var/log/heddle").contains(ROLLED_BACK);
+        let has_stopped =
+            |host: &&&Machine| host.run("cat /var/log/heddle").contains(ROLLBACK_MESSAGE);
         [a, b, c].iter().filter(has_stopped).count() >= 2
     });
     a.run("heddle cluster recover");
@@ -106,7 +107,7 @@ fn a_cloned_state_directory_does_not_displace_the_running_member() {
     let member_ip = || status(a).members[1].address.ip().to_string();
     let copy_state = || {
         clone.signal("heddle", "TERM");
-        clone.run(&format!("rm -r {STATE}"));
+        clone.run(&format!("rm -r {STATE_DIRECTORY}"));
         let (original, copy) = (bed.disk(1).join("lib/heddle"), bed.disk(2).join("lib"));
         stdout_of(Command::new("cp").arg("-a").args([original, copy]));
     };

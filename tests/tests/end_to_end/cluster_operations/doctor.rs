@@ -1,7 +1,7 @@
 //! The checks of `heddle doctor` for a host's disk, Docker Engine and cluster.
 
 use super::clocks::shift_clock;
-use super::page::PAGE;
+use super::page::MANUAL_PAGE;
 use super::*;
 
 /// Waits for a line of the report with this status and name that contains `text`.
@@ -32,8 +32,8 @@ fn voters_clocks_certificates_and_the_disk_are_checked() {
     shift_clock(&[b], "+100d");
     wait_for_check(b, "FAILED", "certificate this host", "expired 10 days ago");
 
-    a.run(&format!("mount -t tmpfs -o size=2m full {STATE} && ! cat /dev/zero > {STATE}/ballast"));
-    wait_for_check(a, "FAILED", &format!("disk {STATE}"), "the disk is full");
+    a.run(&format!("mount -t tmpfs -o size=2m full {STATE_DIRECTORY} && ! cat /dev/zero > {STATE_DIRECTORY}/ballast"));
+    wait_for_check(a, "FAILED", &format!("disk {STATE_DIRECTORY}"), "the disk is full");
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
     );
     a.run("heddle cluster init");
     b.run(&join_command(a, "worker"));
-    let line = PAGE.lines().find(|line| line.starts_with("advertise")).unwrap();
+    let line = MANUAL_PAGE.lines().find(|line| line.starts_with("advertise")).unwrap();
     wait_for_check(b, "FAILED", "nat this host", line);
     // `[underlay]` is the file's last table.
     b.run(&format!("echo '{line}' >> /etc/heddle/heddle.toml && heddle reload"));

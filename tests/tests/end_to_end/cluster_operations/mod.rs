@@ -12,7 +12,7 @@ use tests::prelude::*;
 
 /// The time for an election, or for a change to reach all hosts.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
-const STATE: &str = "/var/lib/heddle";
+const STATE_DIRECTORY: &str = "/var/lib/heddle";
 
 /// Hosts with heddle running and in no cluster.
 fn start<const N: usize>() -> Testbed<Lan<N>> {

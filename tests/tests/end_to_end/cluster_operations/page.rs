@@ -3,16 +3,16 @@
 use super::*;
 use crate::tutorial::run_blocks;
 
-pub(super) const PAGE: &str = include_str!("../../../../docs/cluster-operations.md");
+pub(super) const MANUAL_PAGE: &str = include_str!("../../../../docs/cluster-operations.md");
 const BACKUP: &str = "lib/heddle-cluster.backup";
 
 #[test]
 fn documented_cluster_commands_work() {
     let bed = start::<4>();
     let [a, b, c, d] = &bed.hosts;
-    let mut blocks = PAGE
+    let mut blocks = MANUAL_PAGE
         .match_indices("```console")
-        .map(|(start, _)| PAGE[start..].split_once("\n```\n").unwrap().0);
+        .map(|(start, _)| MANUAL_PAGE[start..].split_once("\n```\n").unwrap().0);
     let mut run_next = |expected: &str| {
         let block = blocks.next().unwrap();
         assert!(block.contains(expected), "{block}");

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 #[ignore = "it takes several elections"]
-fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
+fn recovery_on_a_surviving_manager_keeps_all_state_and_fences_the_old_managers() {
     let bed = start::<3>();
     let [a, b, c] = &bed.hosts;
     deploy_service(&bed, &["manager", "manager"]);

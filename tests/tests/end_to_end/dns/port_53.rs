@@ -88,7 +88,7 @@ fn embedded_dns_and_a_container_server_coexist_across_restarts() {
 
 /// Earlier releases bind 127.0.0.11:53, and still hold it while the new process starts.
 #[test]
-fn the_sockets_of_a_previous_process_are_overridden() {
+fn dns_works_while_a_previous_heddle_process_still_holds_port_53() {
     let mut bed = Testbed::prepare(Plan::pair(""));
     let _previous_sockets = Server::bind(&bed, "127.0.0.11:53", false);
     bed.launch_and_wait();
@@ -96,7 +96,7 @@ fn the_sockets_of_a_previous_process_are_overridden() {
 }
 
 #[test]
-fn the_redirect_is_removed_with_the_endpoint() {
+fn the_dns_socket_redirect_is_removed_with_the_endpoint() {
     let mut bed = Testbed::start(Plan::new().network("web", "").port("b", "").port("a", ""));
     let server = Server::bind(&bed, "0.0.0.0:53", false);
     server.assert_coexists(&bed);

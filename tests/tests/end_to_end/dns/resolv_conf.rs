@@ -75,7 +75,7 @@ impl Host {
 const MOUNT_SCRIPT: &str = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
 
 #[test]
-fn the_first_server_wins_over_a_faster_one() {
+fn the_first_nameserver_is_preferred_over_a_faster_one() {
     for result in [Ok(PRIVATE_IP), Err(ResponseCode::NXDomain)] {
         let host = Host::start("nameserver 127.0.0.2\nnameserver 127.0.0.3\n");
         host.serve("127.0.0.2:53", Duration::from_millis(67), result);
@@ -87,7 +87,7 @@ fn the_first_server_wins_over_a_faster_one() {
 
 #[test]
 fn unreachable_and_failing_servers_are_skipped() {
-    // The first server has no route, and the port of the second is closed.
+    // The first nameserver is unreachable: in one case it has no route, and in the other its port is closed.
     for dead_server in ["192.0.2.53", "127.0.0.2"] {
         let host = Host::start(&format!(
             "nameserver {dead_server}\nnameserver 127.0.0.3\nnameserver 127.4\n"
@@ -107,7 +107,7 @@ fn a_silent_server_is_skipped() {
 }
 
 #[test]
-fn a_fourth_server_is_not_used() {
+fn only_the_first_three_nameservers_are_used() {
     let host =
         Host::start(&[2, 3, 4, 5].map(|host| format!("nameserver 127.0.0.{host}\n")).concat());
     host.serve("127.0.0.5:53", Duration::ZERO, Ok(PUBLIC_IP));

@@ -8,9 +8,9 @@ use super::hosts::{
     SUBNET, flows,
 };
 
-/// Stands for the network's device, whose name differs between hosts.
+/// A placeholder in firewall rules for the network's device, whose name differs between hosts.
 const DEVICE: &str = "DEVICE";
-const PRIVATE: Addresses = ["172.16.0.0/12", "fc00::/7"];
+const PRIVATE_RANGES: Addresses = ["172.16.0.0/12", "fc00::/7"];
 
 test_cases! {
     firewall_rules_allow_the_same_connections: compare_rule_sets(""),
@@ -27,7 +27,7 @@ fn compare_rule_sets(options: &str) {
     let devices: Vec<_> = comparison.hosts.iter().map(super::hosts::Host::device).collect();
     let flows = traffic();
     comparison.wait_for(&flows);
-    assert!(comparison.offloaded(1) > 0 && comparison.offloaded(2) == 0);
+    assert!(comparison.offloaded_flow_count(1) > 0 && comparison.offloaded_flow_count(2) == 0);
 
     let (mut random, mut blocked_count) = (Random::new(seed), 0);
     for round in 0..count {
@@ -50,7 +50,7 @@ fn compare_rule_sets(options: &str) {
 
 /// All flows between the containers and the outside or the host.
 fn traffic() -> Vec<Flow> {
-    let of_container = |number: usize| {
+    let flows_of_container = |number: usize| {
         let port = PORTS[number];
         [
             flows(Outside, HOST, PUBLISHED[number]),
@@ -59,7 +59,7 @@ fn traffic() -> Vec<Flow> {
             flows(Container(number), [GATEWAY, HOST][number], port),
         ]
     };
-    [0, 1].map(of_container).concat().concat()
+    [0, 1].map(flows_of_container).concat().concat()
 }
 
 const FLUSH: &str = "nft 'add table inet site; delete table inet site'
@@ -78,7 +78,7 @@ enum Hook {
 struct Rule {
     hook: Hook,
     protocol: &'static str,
-    /// Each condition with a flag that negates it.
+    /// The rule's match conditions, each with a flag that negates it.
     conditions: Vec<(bool, Condition)>,
     verdict: &'static str,
 }
@@ -123,7 +123,8 @@ impl Rule {
 impl Condition {
     fn generate(random: &mut Random) -> Self {
         let [first, second] = CONTAINERS;
-        let address = random.choose(&[first, second, SUBNET, PRIVATE, GATEWAY, HOST, OUTSIDE]);
+        let address =
+            random.choose(&[first, second, SUBNET, PRIVATE_RANGES, GATEWAY, HOST, OUTSIDE]);
         let port = random.choose(&[PORTS, PUBLISHED].concat());
         let device = random.choose(&[DEVICE, DEVICE, "br-+", "wan"]);
         let state = random.choose(&["new", "established", "related,established", "invalid"]);
@@ -142,39 +143,39 @@ impl Condition {
     }
 
     fn iptables(self, is_negated: bool, version: usize) -> String {
-        let not = if is_negated { "!" } else { "" };
+        let negation = if is_negated { "!" } else { "" };
         match self {
-            Self::Source(address) => format!("{not} -s {}", address[version]),
-            Self::Destination(address) => format!("{not} -d {}", address[version]),
-            Self::SourcePort(port) => format!("{not} --sport {port}"),
-            Self::DestinationPort(port) => format!("{not} --dport {port}"),
-            Self::Input(device) => format!("{not} -i {device}"),
-            Self::Output(device) => format!("{not} -o {device}"),
-            Self::State(state) => format!("-m conntrack {not} --ctstate {state}"),
-            Self::IsDnat => format!("-m conntrack {not} --ctstate DNAT"),
+            Self::Source(address) => format!("{negation} -s {}", address[version]),
+            Self::Destination(address) => format!("{negation} -d {}", address[version]),
+            Self::SourcePort(port) => format!("{negation} --sport {port}"),
+            Self::DestinationPort(port) => format!("{negation} --dport {port}"),
+            Self::Input(device) => format!("{negation} -i {device}"),
+            Self::Output(device) => format!("{negation} -o {device}"),
+            Self::State(state) => format!("-m conntrack {negation} --ctstate {state}"),
+            Self::IsDnat => format!("-m conntrack {negation} --ctstate DNAT"),
             Self::OriginalDestination(address) => {
-                format!("-m conntrack {not} --ctorigdst {}", address[version])
+                format!("-m conntrack {negation} --ctorigdst {}", address[version])
             }
-            Self::OriginalPort(port) => format!("-m conntrack {not} --ctorigdstport {port}"),
+            Self::OriginalPort(port) => format!("-m conntrack {negation} --ctorigdstport {port}"),
         }
     }
 
     fn nftables(self, is_negated: bool, version: usize) -> String {
-        let (not, ip) = (if is_negated { "!=" } else { "" }, ["ip", "ip6"][version]);
+        let (negation, ip) = (if is_negated { "!=" } else { "" }, ["ip", "ip6"][version]);
         let mask_test = if is_negated { "==" } else { "!=" };
         match self {
-            Self::Source(address) => format!("{ip} saddr {not} {}", address[version]),
-            Self::Destination(address) => format!("{ip} daddr {not} {}", address[version]),
-            Self::SourcePort(port) => format!("th sport {not} {port}"),
-            Self::DestinationPort(port) => format!("th dport {not} {port}"),
-            Self::Input(device) => format!("iifname {not} \"{}\"", device.replace('+', "*")),
-            Self::Output(device) => format!("oifname {not} \"{}\"", device.replace('+', "*")),
-            Self::State(state) => format!("ct state {not} {{ {state} }}"),
+            Self::Source(address) => format!("{ip} saddr {negation} {}", address[version]),
+            Self::Destination(address) => format!("{ip} daddr {negation} {}", address[version]),
+            Self::SourcePort(port) => format!("th sport {negation} {port}"),
+            Self::DestinationPort(port) => format!("th dport {negation} {port}"),
+            Self::Input(device) => format!("iifname {negation} \"{}\"", device.replace('+', "*")),
+            Self::Output(device) => format!("oifname {negation} \"{}\"", device.replace('+', "*")),
+            Self::State(state) => format!("ct state {negation} {{ {state} }}"),
             Self::IsDnat => format!("ct status & dnat {mask_test} 0"),
             Self::OriginalDestination(address) => {
-                format!("ct original {ip} daddr {not} {}", address[version])
+                format!("ct original {ip} daddr {negation} {}", address[version])
             }
-            Self::OriginalPort(port) => format!("ct original proto-dst {not} {port}"),
+            Self::OriginalPort(port) => format!("ct original proto-dst {negation} {port}"),
         }
     }
 }
@@ -185,8 +186,9 @@ fn iptables(rules: &[Rule]) -> String {
     for (version, program) in ["iptables", "ip6tables"].into_iter().enumerate() {
         for Rule { hook, protocol, conditions, verdict } in rules {
             let chain = ["DOCKER-USER", "INPUT", "OUTPUT"][*hook as usize];
-            let conditions =
-                conditions.iter().map(|(not, condition)| condition.iptables(*not, version));
+            let conditions = conditions
+                .iter()
+                .map(|(is_negated, condition)| condition.iptables(*is_negated, version));
             let (conditions, target) =
                 (Vec::from_iter(conditions).join(" "), verdict.to_uppercase());
             script += &format!("{program} -w -A {chain} -p {protocol} {conditions} -j {target}\n");
@@ -205,8 +207,9 @@ fn nftables(rules: &[Rule], priority: i32) -> String {
     }
     for (version, family) in ["ipv4", "ipv6"].into_iter().enumerate() {
         for Rule { hook, protocol, conditions, verdict } in rules {
-            let conditions =
-                conditions.iter().map(|(not, condition)| condition.nftables(*not, version));
+            let conditions = conditions
+                .iter()
+                .map(|(is_negated, condition)| condition.nftables(*is_negated, version));
             let (chain, conditions) = (HOOKS[*hook as usize], Vec::from_iter(conditions).join(" "));
             let protocols = format!("meta nfproto {family} meta l4proto {protocol}");
             script += &format!("add rule inet site {chain} {protocols} {conditions} {verdict}\n");

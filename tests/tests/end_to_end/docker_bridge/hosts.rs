@@ -7,7 +7,7 @@ use tests::prelude::*;
 pub(super) type Addresses = [&'static str; 2];
 
 pub(super) const HOST: Addresses = ["198.51.100.1", "2001:db8:67::1"];
-pub(super) const SECOND_HOST: Addresses = ["198.51.100.11", "2001:db8:67::11"];
+pub(super) const SECOND_HOST_ADDRESSES: Addresses = ["198.51.100.11", "2001:db8:67::11"];
 pub(super) const OUTSIDE: Addresses = ["198.51.100.2", "2001:db8:67::2"];
 pub(super) const SUBNET: Addresses = ["172.19.0.0/24", "fd00:19::/64"];
 pub(super) const GATEWAY: Addresses = ["172.19.0.1", "fd00:19::1"];
@@ -111,7 +111,7 @@ impl DriverComparison {
     }
 
     /// How many flows the kernel forwards for the heddle of a host.
-    pub(super) fn offloaded(&self, host: usize) -> usize {
+    pub(super) fn offloaded_flow_count(&self, host: usize) -> usize {
         self.bed.on(host).show("flows")["flows"].as_array().map_or(0, Vec::len)
     }
 }
@@ -125,12 +125,14 @@ impl Host {
             "for scope in default lo; do echo 0 >/proc/sys/net/ipv6/conf/$scope/disable_ipv6; done",
         );
         netns.sh(&format!("ip link set lo up; ip link add wan type veth peer wan netns {peer}"));
-        for (netns, addresses, router) in
-            [(&netns, &[HOST, SECOND_HOST][..], OUTSIDE), (outside.netns(), &[OUTSIDE], HOST)]
-        {
+        for (netns, addresses, router) in [
+            (&netns, &[HOST, SECOND_HOST_ADDRESSES][..], OUTSIDE),
+            (outside.netns(), &[OUTSIDE], HOST),
+        ] {
             netns.sh("echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
             for [ipv4, ipv6] in addresses {
-                let lifetime = if [*ipv4, *ipv6] == SECOND_HOST { "0" } else { "forever" };
+                let lifetime =
+                    if [*ipv4, *ipv6] == SECOND_HOST_ADDRESSES { "0" } else { "forever" };
                 netns.sh(&format!("ip address add {ipv4}/24 dev wan"));
                 netns.sh(&format!(
                     "ip address add {ipv6}/64 dev wan nodad preferred_lft {lifetime}"
@@ -170,7 +172,6 @@ impl Host {
         }
     }
 
-    /// Runs a script on the host.
     #[track_caller]
     pub(super) fn sh(&self, script: &str) -> String {
         self.netns.sh(script)

@@ -1,13 +1,13 @@
-//! The options that decide what is reachable, and with which source address.
+//! Compares Docker's network options that determine which containers are reachable, and with which source address.
 
 use super::hosts::Client::{Container, Host, Outside};
 use super::hosts::{
-    CONTAINERS, DriverComparison, HOST, OUTSIDE, PORTS, PUBLISHED, SECOND_HOST, flows,
+    CONTAINERS, DriverComparison, HOST, OUTSIDE, PORTS, PUBLISHED, SECOND_HOST_ADDRESSES, flows,
 };
 
 #[test]
 fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
-    let ([ipv4, ipv6], [inside, _]) = (SECOND_HOST, CONTAINERS);
+    let ([ipv4, ipv6], [inside, _]) = (SECOND_HOST_ADDRESSES, CONTAINERS);
     let mut hosts = DriverComparison::start();
     let egress = flows(Container(0), OUTSIDE, PORTS[0]);
     let inbound = [
@@ -33,7 +33,7 @@ fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
              bridge.gateway_mode_ipv6=nat-unprotected",
             inside,
         ),
-        (&format!("host_ipv4={ipv4} host_ipv6={ipv6}"), SECOND_HOST),
+        (&format!("host_ipv4={ipv4} host_ipv6={ipv6}"), SECOND_HOST_ADDRESSES),
     ] {
         let words = options.split(' ').map(|option| format!("--opt com.docker.network.{option} "));
         println!("{options}");

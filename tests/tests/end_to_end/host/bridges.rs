@@ -1,4 +1,4 @@
-//! The reference: Linux bridges and the kernel's NAT, configured as Docker Engine does.
+//! The baseline for comparison with heddle: Linux bridges and the kernel's NAT, configured as Docker Engine does.
 
 use netdev::netlink::conntrack::Conntrack;
 
@@ -36,8 +36,8 @@ pub(super) fn add(setup: &HostSetup, bridge: &str, network: u8, containers: &[&s
 }
 
 /// Adds DNAT rules, and deletes the conntrack entries of clients that have sent to these ports before.
-pub(super) fn publish(setup: &HostSetup, publication: &Publication) {
-    let Publication { backend, address, ports, target } = publication;
+pub(super) fn publish(setup: &HostSetup, published_ports: &PublishedPorts) {
+    let PublishedPorts { backend, address, ports, target } = published_ports;
     let mut rules = String::new();
     for (family, ip, version) in [(Family::V4, "ip", "ipv4"), (Family::V6, "ip6", "ipv6")] {
         let backend = setup.bed.address(backend, family);

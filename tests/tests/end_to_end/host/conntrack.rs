@@ -9,7 +9,7 @@ const ECHO_PORT: u16 = 7001;
 const PUBLISHED_PORT: u16 = 8080;
 
 /// Extra objects whose names sort before the other networks and before `b`, so that those get new internal IDs at the next start.
-const RENUMBERING: &str = r#"
+const ID_SHIFTING_CONFIG: &str = r#"
 [[network]]
 name = "aaa"
 driver = "bridge"
@@ -26,7 +26,7 @@ fn plan(b_settings: &str, backends: &[&str], extra_config: &str) -> Plan {
     let service =
         service_table("echo", json!({ "vip": VIP, "ports": ports, "backends": backends }));
     let plan = Plan::new().network("web", "").port("a", "").port("b", b_settings).port("c", "");
-    plan.tables(&(service + extra_config)).all_of(Kind::VethPacket)
+    plan.tables(&(service + extra_config)).with_all_ports_as(Kind::VethPacket)
 }
 
 /// The client and its destination, through the virtual IP and through the published port.
@@ -42,7 +42,7 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
 
 /// The test's process has its own mount namespace, as in a container. A tmpfs that heddle mounted there would vanish with the namespace.
 #[test]
-fn conntrack_is_pinned_where_a_tmpfs_would_not_outlive_the_process() {
+fn conntrack_table_is_pinned_if_a_tmpfs_mount_would_vanish_with_the_process() {
     assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());
     let _setup = restart_with_idle_connections();
     let entries = |path| fs::read_dir(path).unwrap().count();
@@ -74,7 +74,7 @@ fn restart_with_idle_connections() -> HostSetup {
     };
     check(&setup, "the start");
     setup.bed.stop(Exit::Stopped);
-    setup.bed.launch_with(plan("", &["b", "c"], RENUMBERING));
+    setup.bed.launch_with(plan("", &["b", "c"], ID_SHIFTING_CONFIG));
     check(&setup, "a stop");
     setup.bed.upgrade(&[]).unwrap();
     setup.bed.stop(Exit::Killed);
@@ -98,7 +98,7 @@ fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
     server.set_read_timeout(Some(TIMEOUT)).unwrap();
     server.recv(&mut [0]).unwrap();
     setup.bed.stop(Exit::Killed);
-    setup.bed.launch_with(plan(ACL, &["c"], RENUMBERING));
+    setup.bed.launch_with(plan(ACL, &["c"], ID_SHIFTING_CONFIG));
     assert!(arrives(&server, TIMEOUT));
     assert!(!arrives(&unrelated, Duration::from_millis(100)));
     setup.bed.run("stop --detach");
@@ -109,7 +109,7 @@ fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
 
 /// Another program's masquerade, such as kube-proxy's, can choose any source port.
 #[test]
-fn the_gateways_high_ports_are_the_hosts_without_health_checks() {
+fn high_ports_of_the_gateway_address_reach_the_host_if_no_health_checks_run() {
     const PORT: u16 = 62_000;
     let setup = HostSetup::start(plan("", &["b"], ""));
     let _listener = setup.bed.host().listen(("::", PORT));

@@ -62,7 +62,7 @@ fn without_masquerading_egress_keeps_its_source_and_ingress_is_blocked() {
 
 /// `b` connects from ports that `a` has published. [`HostSetup::check`] fails if `a` receives a reply.
 fn check_published_source_ports(setup: &mut HostSetup) {
-    // One is below the range of ephemeral ports, and one is in it.
+    // The first port is below the range of ephemeral ports, and the second is within that range.
     let ports = [5000, 50_000];
     for port in ports {
         setup.publish("a", None, port);

@@ -17,9 +17,9 @@ fn an_administrators_snat_rule_wins() {
 
 /// A masquerade with random ports can choose one that health checks use too.
 #[test]
-fn a_masquerade_to_the_ports_of_health_checks_gets_its_replies() {
+fn a_flow_masqueraded_to_a_health_check_source_port_gets_its_replies() {
     for kind in [Kind::Tap, Kind::VethPacket] {
-        let mut setup = HostSetup::start(Plan::pair("").all_of(kind));
+        let mut setup = HostSetup::start(Plan::pair("").with_all_ports_as(kind));
         setup.bed.run(&format!(
             "service create checked --network web --port {PORT} --backend a --health tcp"
         ));
@@ -41,11 +41,11 @@ fn a_masquerade_to_the_ports_of_health_checks_gets_its_replies() {
     }
 }
 
-/// kube-proxy's rules for a ClusterIP are like these.
+/// The DNAT rules in this test resemble those that kube-proxy installs for a ClusterIP.
 #[test]
 fn dnat_between_containers_keeps_the_clients_address() {
     for kind in [Kind::Tap, Kind::VethPacket] {
-        let mut setup = HostSetup::start(Plan::pair("").all_of(kind));
+        let mut setup = HostSetup::start(Plan::pair("").with_all_ports_as(kind));
         let (service, [a, b]) = (on_link(9, 1), [address(1, 2), address(1, 3)]);
         for ((program, from), to) in ["iptables", "ip6tables"].into_iter().zip(service).zip(b) {
             let to = SocketAddr::new(to, PORT);

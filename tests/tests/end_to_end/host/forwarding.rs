@@ -13,7 +13,7 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
     let before = configuration(&setup);
     setup.launch();
     setup.publish("a", None, 8080);
-    let [inward, outward] = transit().map(Probe::is_blocked);
+    let [inward, outward] = transit_probes().map(Probe::is_blocked);
     let direct = probe("outside", address(1, 2), PORT).is_blocked();
     let probes = [egress("a"), published(8080), inward, outward, direct];
     setup.check(&probes);
@@ -42,7 +42,7 @@ fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
     setup.add_namespace("guest");
     bridges::add(&setup, "foreign", 9, &["guest"]);
     setup.nft(FOREIGN_NAT);
-    let [inward, outward] = transit().map(Probe::is_blocked);
+    let [inward, outward] = transit_probes().map(Probe::is_blocked);
     let guest = egress("guest");
     setup.check(&[egress("a"), guest, inward, outward]);
 
@@ -88,7 +88,7 @@ fn packets_that_skip_nat_pass_within_a_foreign_bridge_but_not_between_two() {
 }
 
 #[test]
-fn the_forward_other_setting_lets_the_host_route() {
+fn the_forward_other_setting_lets_the_host_route_unrelated_traffic() {
     let mut setup = prepare_router(Plan::pair("").host("[outside]\nforward_other = true"));
     setup.launch();
     check_router(&mut setup);
@@ -104,7 +104,7 @@ fn a_host_that_already_routes_keeps_routing() {
     check_router(&mut setup);
     detach(&mut setup);
     assert_eq!(setup.forwarding(), [true, true]);
-    setup.check(&transit());
+    setup.check(&transit_probes());
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn ipv6_forwarding_is_enabled_only_for_a_network_with_ipv6() {
     assert_eq!(setup.forwarding(), [true, true]);
 }
 
-/// A setup whose host reaches both of its neighbours. heddle is not started.
+/// Creates a host with links to two external machines, between which it could route. heddle is not started.
 fn prepare_router(plan: Plan) -> HostSetup {
     let mut setup = HostSetup::prepare(plan);
     setup.add_namespace("inner");
@@ -137,7 +137,7 @@ fn prepare_router(plan: Plan) -> HostSetup {
 
 /// The host routes between its links without NAT, but not into heddle's networks.
 fn check_router(setup: &mut HostSetup) {
-    let [inward, outward] = transit();
+    let [inward, outward] = transit_probes();
     setup.check(&[
         egress("a"),
         inward,
@@ -148,7 +148,7 @@ fn check_router(setup: &mut HostSetup) {
 }
 
 /// Traffic between the two neighbours, as a router forwards it.
-fn transit() -> [Probe; 2] {
+fn transit_probes() -> [Probe; 2] {
     [
         probe("outside", INNER, PORT).reaches("inner", Address(OUTSIDE)),
         probe("inner", OUTSIDE, PORT).reaches("outside", Address(INNER)),

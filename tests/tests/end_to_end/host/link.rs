@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_host_follows_a_floating_address_and_routes_through_a_container() {
+fn the_host_reaches_a_floating_ip_after_it_moves_and_routes_through_a_container() {
     compare_plan_with_bridges(&|| plan_with("anti_spoof = false"), |setup| {
         let (floating @ [ipv4, ipv6], routed_ips) = (address(1, 100), on_link(7, 1));
         for owner in ["a", "b"] {

@@ -21,7 +21,7 @@ fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
             (segment[1], segment[3], segment[12], segment[13]) = (99, port, 0x50, flags);
             from.send_to(&segment, (address(1, 2)[0], 0)).unwrap();
         };
-        // This probe resolves both neighbours, so the host then forwards each packet before its sender continues.
+        // This probe fills the ARP caches, so the host then forwards each packet before the sender's system call returns.
         setup.check(&[probe("a", OUTSIDE, PORT).by(Udp).reaches("outside", Address(HOST))]);
         send(&outside, 22, FIN);
         send(&outside, 23, SYN);
@@ -78,7 +78,7 @@ fn an_internal_network_reaches_the_host_only_at_its_gateway() {
 }
 
 #[test]
-fn the_proxy_serves_the_ip_version_that_a_backend_lacks_except_to_internal_networks() {
+fn ipv6_clients_reach_an_ipv4_backend_by_proxy_except_from_internal_networks() {
     let mut setup = HostSetup::start(plan());
     let ports = ["tcp", "udp"]
         .map(|protocol| json!({ "target": PORT, "protocol": protocol, "published": 8080 }));

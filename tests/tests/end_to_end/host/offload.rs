@@ -13,7 +13,7 @@ fn plan(b_settings: &str) -> Plan {
     let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
     let keys = json!({ "vip": VIPS, "ports": ports, "backends": [{ "endpoint": "b" }] });
     let plan = Plan::new().network("web", "").port("a", "").port("b", b_settings);
-    plan.tables(&service_table("echo", keys)).all_of(Kind::VethPacket)
+    plan.tables(&service_table("echo", keys)).with_all_ports_as(Kind::VethPacket)
 }
 
 fn start(plan: Plan) -> HostSetup {
@@ -112,7 +112,7 @@ fn offloaded_connections_continue_while_heddle_is_down_and_after_it_starts() {
 
 #[test]
 fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
-    let mut setup = start(Plan::pair("").all_of(Kind::VethPacket));
+    let mut setup = start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
     let flow = Paced::start(&setup.bed.pair("a", "b", Family::V4), Duration::from_micros(500));
     wait_until("the flow is offloaded", || setup.bed.total("flows", "packets") > 0);
     setup.bed.restart(Exit::Killed);
@@ -122,7 +122,7 @@ fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
 }
 
 #[test]
-fn a_new_acl_is_in_force_when_it_is_acknowledged() {
+fn a_new_acl_applies_to_offloaded_flows_once_the_api_call_returns() {
     let mut setup = start(plan(""));
     let mut streams = offloaded_streams(&setup);
     setup.bed.reload(plan("acl = [\"deny any\"]"));
@@ -149,7 +149,7 @@ fn flows_that_an_acl_allows_are_offloaded_on_every_path() {
 
 #[test]
 fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
-    let bed = Testbed::start(Plan::pair("").all_of(Kind::VethPacket));
+    let bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::VethPacket));
     let [a, b] = ["a", "b"].map(|port| bed.link(port).unwrap().mac);
     let sender = Raw::open(bed.netns("a"), DEVICE);
     let hits = || bed.total("flows", "packets");

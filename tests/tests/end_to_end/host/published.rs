@@ -15,7 +15,7 @@ fn a_port_answers_on_every_address_and_device_and_to_local_clients() {
             probe("host", HOST, 8080).reaches("a", Host),
             probe("host", gateway(1), 8080).reaches("a", Host),
             probe("host", LOOPBACK, 8080).over(V4).reaches("a", Host),
-            // The backend itself, a container of its network, and one of another network.
+            // The clients are the backend itself, a container of the same network, and a container of another network.
             probe("a", HOST, 8080).reaches("a", Host),
             probe("b", HOST, 8080).reaches("a", Host),
             probe("b", gateway(1), 8080).reaches("a", Host),
@@ -93,7 +93,7 @@ fn port_65535_ranges_and_ports_with_stale_conntrack_entries_can_be_published() {
         setup.publish("a", None, 65_535);
         setup.check(&[published(65_535)]);
         let range =
-            Publication { backend: "a", address: None, ports: 20_000..=20_066, target: 10_000 };
+            PublishedPorts { backend: "a", address: None, ports: 20_000..=20_066, target: 10_000 };
         setup.publish_ports(&range);
         check_range(setup, &range);
 
@@ -119,7 +119,7 @@ fn a_port_answers_at_the_ipv6_loopback_address() {
     ]);
 }
 
-/// A long range has one socket per protocol.
+/// For a long port range, the userspace proxy uses one socket per protocol instead of one per port.
 #[test]
 fn the_proxy_serves_every_port_of_a_long_range() {
     let mut setup = HostSetup::start(Plan::pair(""));
@@ -128,11 +128,11 @@ fn the_proxy_serves_every_port_of_a_long_range() {
     });
     let backends = json!([{ "address": address(1, 2)[0] }]);
     let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
-    // This flow's conntrack entry is older than the rules.
+    // This flow gets a conntrack entry before the DNAT rules of the published ports exist.
     let early_probe = probe("outside", HOST, 29_999).by(Udp).over(V6).source_port(5060);
     setup.check(&[early_probe]);
     setup.bed.create("services", &service).unwrap();
-    let range = Publication { backend: "b", address: None, ports: 1000..=1999, target: 1000 };
+    let range = PublishedPorts { backend: "b", address: None, ports: 1000..=1999, target: 1000 };
     setup.publish_ports(&range);
     setup.servers.start(setup.netns("b"), 1067, "b");
     for (name, offset) in [("first", 0), ("second", 1), ("last", 9999)] {
@@ -150,7 +150,7 @@ fn the_proxy_serves_every_port_of_a_long_range() {
         probe("outside", HOST, 1067).reaches("b", Address(OUTSIDE)),
         probe("outside", HOST, 30_000).is_blocked(),
     ]);
-    // Administrators save the ruleset as text.
+    // The ruleset must be reloadable from its text form, because administrators save it that way.
     setup.run("host", "nft list ruleset | unshare --net nft -f -");
 }
 
@@ -220,7 +220,8 @@ fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
         (descriptors, memory.anonymous + memory.shared)
     };
     let before = usage(&mut setup);
-    let range = Publication { backend: "a", address: None, ports: 10_000..=19_999, target: 10_000 };
+    let range =
+        PublishedPorts { backend: "a", address: None, ports: 10_000..=19_999, target: 10_000 };
     setup.publish_ports(&range);
     check_range(&mut setup, &range);
     let after = usage(&mut setup);
@@ -231,7 +232,7 @@ fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
 }
 
 /// Checks both ends of a range, and the ports beside them, at which the container also listens.
-fn check_range(setup: &mut HostSetup, range: &Publication) {
+fn check_range(setup: &mut HostSetup, range: &PublishedPorts) {
     let (first, last) = (*range.ports.start(), *range.ports.end());
     let ports = [("before", first - 1), ("first", first), ("last", last), ("after", last + 1)];
     let probes = ports.map(|(name, port)| {

@@ -37,7 +37,7 @@ pub(super) struct HostSetup {
 }
 
 /// TCP and UDP ports of the host that are forwarded to a container.
-pub(super) struct Publication {
+pub(super) struct PublishedPorts {
     pub(super) backend: &'static str,
     /// `None` is every address of both IP versions.
     pub(super) address: Option<IpAddr>,
@@ -56,7 +56,7 @@ pub(super) fn compare_plan_with_bridges(plan: &dyn Fn() -> Plan, scenario: fn(&m
     use Driver::{Bridges, Heddle};
     let runs = [(Bridges, Kind::Tap), (Heddle, Kind::Tap), (Heddle, Kind::VethPacket)];
     let [kernel, workers, offloaded] = runs.map(|(driver, kind)| {
-        let mut setup = HostSetup { driver, ..HostSetup::prepare(plan().all_of(kind)) };
+        let mut setup = HostSetup { driver, ..HostSetup::prepare(plan().with_all_ports_as(kind)) };
         setup.launch();
         scenario(&mut setup);
         setup.outcomes
@@ -119,7 +119,6 @@ impl HostSetup {
         setup
     }
 
-    /// Connects the containers.
     pub(super) fn launch(&mut self) {
         match self.driver {
             Driver::Bridges => bridges::connect(self),
@@ -154,15 +153,15 @@ impl HostSetup {
 
     /// Publishes the server of a container at one port.
     pub(super) fn publish(&mut self, backend: &'static str, address: Option<IpAddr>, port: u16) {
-        self.publish_ports(&Publication { backend, address, ports: port..=port, target: PORT });
+        self.publish_ports(&PublishedPorts { backend, address, ports: port..=port, target: PORT });
     }
 
-    pub(super) fn publish_ports(&mut self, publication: &Publication) {
+    pub(super) fn publish_ports(&mut self, published_ports: &PublishedPorts) {
         match self.driver {
-            Driver::Bridges => bridges::publish(self, publication),
+            Driver::Bridges => bridges::publish(self, published_ports),
             Driver::Heddle => {
                 self.service_count += 1;
-                let service = publication.service(&format!("service-{}", self.service_count));
+                let service = published_ports.service(&format!("service-{}", self.service_count));
                 self.bed.create("services", &service).unwrap();
             }
         }
@@ -236,7 +235,6 @@ impl HostSetup {
         values.lines().map(|value| value == "1").collect()
     }
 
-    /// Loads nftables rules on the host.
     pub(super) fn nft(&self, rules: &str) {
         self.netns("host").nft(rules);
     }
@@ -274,7 +272,7 @@ impl HostSetup {
     }
 }
 
-impl Publication {
+impl PublishedPorts {
     /// The equivalent service of the API, in the network `web`.
     fn service(&self, name: &str) -> Value {
         let (first, last) = (*self.ports.start(), *self.ports.end());

@@ -60,10 +60,10 @@ pub(crate) trait Backend: Sized {
     }
 
     /// Makes the port read the kernel's drop counter, which it does only periodically.
-    fn flush(&self, _socket: &OwnedFd) {}
+    fn trigger_counter_read(&self, _socket: &OwnedFd) {}
 
     /// The number of frames that `flush` has written.
-    fn flushed(&self) -> u64 {
+    fn trigger_frames(&self) -> u64 {
         0
     }
 }
@@ -72,7 +72,7 @@ pub(crate) trait Backend: Sized {
 pub(crate) struct Tap;
 
 pub(crate) struct VethPacket {
-    flushed: Cell<u64>,
+    trigger_frames: Cell<u64>,
 }
 
 pub(crate) struct VethXdp {
@@ -111,7 +111,7 @@ impl Backend for VethPacket {
         let index = veth();
         let options = socket::Options { receive_bytes: 64 << 10, ..Default::default() };
         let socket = socket::open(index, &options).unwrap().remove(0);
-        (Self { flushed: Cell::new(0) }, Box::new(af_packet::Queue::new(PORT, socket)))
+        (Self { trigger_frames: Cell::new(0) }, Box::new(af_packet::Queue::new(PORT, socket)))
     }
 
     /// The kernel removes the VLAN tag before delivery, and silently drops a frame that is too short for that
@@ -122,15 +122,15 @@ impl Backend for VethPacket {
     }
 
     /// The port reads the counter once per several received frames.
-    fn flush(&self, socket: &OwnedFd) {
+    fn trigger_counter_read(&self, socket: &OwnedFd) {
         // An empty virtio-net header, and a frame of zeros.
         let frame = [0; 10 + 60];
         rustix::net::send(socket, &frame, SendFlags::DONTWAIT).unwrap();
-        self.flushed.set(self.flushed.get() + 1);
+        self.trigger_frames.set(self.trigger_frames.get() + 1);
     }
 
-    fn flushed(&self) -> u64 {
-        self.flushed.get()
+    fn trigger_frames(&self) -> u64 {
+        self.trigger_frames.get()
     }
 }
 

@@ -86,7 +86,7 @@ impl<E: Backend> Harness<E> {
             != self.read() + self.backend.dropped_after_queue() + self.uncounted
         {
             assert!(Instant::now() < deadline, "{:?}, {} read", self.kernel(), self.read());
-            self.backend.flush(&self.socket);
+            self.backend.trigger_counter_read(&self.socket);
             self.switch.poll();
         }
     }
@@ -94,7 +94,7 @@ impl<E: Backend> Harness<E> {
     /// Asserts that the kernel has counted each of `written` non-GSO frames as queued or dropped.
     pub(crate) fn assert_all_counted(&self, written: u64) {
         let kernel = self.kernel();
-        let sent_frames = written + self.backend.flushed();
+        let sent_frames = written + self.backend.trigger_frames();
         assert_eq!(kernel.queued + kernel.dropped_before_queue, sent_frames, "{kernel:?}");
     }
 

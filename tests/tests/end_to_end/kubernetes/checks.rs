@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use tests::prelude::*;
 
-use super::nodes::{converge, lan_address};
+use super::nodes::{lan_address, poll_until};
 use super::workload::Pod::{Client, Far, HostNetwork, Leaving, Near, Probed};
-use super::workload::{EXTERNAL, HOST_PORT, NODE_PORTS, PORTS, Pod, SECOND_PORT, Workload};
+use super::workload::{
+    EXTERNAL, HOST_PORT, NODE_PORTS, PORTS, Pod, SECOND_PORT_ID_OFFSET, Workload,
+};
 
 /// The probability that this many connections all go to the same one of two backends is 2^-31.
 const SAMPLES: usize = 32;
@@ -74,7 +76,10 @@ fn backend_selection(workload: &Workload, family: Family) {
     let (client, remote_client) = (workload.pod(Client), workload.pod(Probed));
     let at = |service| (workload.cluster_ip(service, family), 80);
     assert_eq!(backends(client, at("both")), numbers([Near, Far]));
-    assert_eq!(backends(client, at("named")), [Near as usize, Far as usize + SECOND_PORT].into());
+    assert_eq!(
+        backends(client, at("named")),
+        [Near as usize, Far as usize + SECOND_PORT_ID_OFFSET].into()
+    );
     assert_eq!(backends(client, (at("named").0, 81)), numbers([Near, Far]));
     assert_eq!(backends(client, at("ready")), numbers([Near]));
     for (client, local_backend) in [(client, Near), (remote_client, Far)] {
@@ -98,7 +103,10 @@ fn external_clients(workload: &Workload, family: Family) {
     };
     assert_eq!([first, second].map(health_of), ["503", "200"]);
     for client in [outside, workload.pod(HostNetwork), workload.pod(Client), workload.pod(Probed)] {
-        assert_eq!(tcp_greeting(client, (second, HOST_PORT)).0, Far as usize + SECOND_PORT);
+        assert_eq!(
+            tcp_greeting(client, (second, HOST_PORT)).0,
+            Far as usize + SECOND_PORT_ID_OFFSET
+        );
     }
 }
 
@@ -117,7 +125,7 @@ pub(super) fn check_changes(workload: &mut Workload) {
         }
         for (stream, socket) in &mut connections {
             // kube-proxy deletes conntrack entries after it has changed its rules.
-            converge(&format!("the UDP flow reaches {backend:?}"), || {
+            poll_until(&format!("the UDP flow reaches {backend:?}"), || {
                 let mut reply = [0; 67];
                 let length = socket.send(b"?").and_then(|_| socket.recv(&mut reply)).ok()?;
                 (parse_greeting(&reply[..length]).0 == backend as usize).then_some(())
@@ -126,7 +134,7 @@ pub(super) fn check_changes(workload: &mut Workload) {
         }
     }
     workload.nodes.kubectl("delete pod leaving --wait=false");
-    converge("the backend is terminating", || {
+    poll_until("the backend is terminating", || {
         let endpoints = workload.endpoints("leaving");
         let terminating = endpoints.iter().filter(|endpoint| endpoint.conditions["terminating"]);
         (terminating.count() == families.len()).then_some(())

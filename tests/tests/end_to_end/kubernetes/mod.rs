@@ -9,7 +9,7 @@ use serde_json::Value;
 use tests::Family;
 
 use nodes::PodNetwork::{Cleartext, Encrypted, Kernel};
-use nodes::{Nodes, PodNetwork, Settings, converge};
+use nodes::{Nodes, PodNetwork, Settings, poll_until};
 use workload::Workload;
 
 fn start(network: PodNetwork, proxy_mode: &'static str, families: &'static [Family]) -> Workload {
@@ -29,7 +29,7 @@ fn check_all(network: PodNetwork, proxy_mode: &'static str, families: &'static [
         checks::check_upgrades(&workload);
         workload.reboot_worker();
         checks::check_paths(&workload);
-        converge("the endpoints from before the reboot are removed", || {
+        poll_until("the endpoints from before the reboot are removed", || {
             let network = workload.nodes.machines[1].run("heddle network inspect pods");
             let network: Value = serde_json::from_str(&network).unwrap();
             (network["endpoints"].as_array().unwrap().len() == 3).then_some(())

@@ -59,7 +59,7 @@ pub(super) fn lan_address(number: usize, family: Family) -> IpAddr {
 
 /// Polls slowly, since an attempt costs the API server's time.
 #[track_caller]
-pub(super) fn converge<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+pub(super) fn poll_until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     within(what, KUBERNETES_TIMEOUT, || {
         attempt().or_else(|| {
             thread::sleep(Duration::from_millis(500));
@@ -81,14 +81,14 @@ impl Nodes {
         let (machines, namespaces) = Default::default();
         let mut nodes = Self { settings, machines, cgroup, namespaces, outside, boots: 0, bed };
         (0..2).for_each(|node| nodes.boot(node));
-        converge("the nodes register", || {
+        poll_until("the nodes register", || {
             (nodes.list::<Value>("/api/v1/nodes").len() == 2).then_some(())
         });
         if settings.network == PodNetwork::Kernel {
             (0..2).for_each(|node| nodes.set_up_kernel_network(node));
         } else {
             let flag = if settings.network == PodNetwork::Encrypted { " --encrypted" } else { "" };
-            let page = PAGE.replace(&POD_RANGE.join(","), &nodes.of_families(POD_RANGE));
+            let page = PAGE.replace(&POD_RANGE.join(","), &nodes.join_enabled_families(POD_RANGE));
             nodes.machines.iter().for_each(|machine| _ = machine.run(SYSTEMD));
             assert_eq!(run_blocks(&nodes.machines, &page.replace(" --encrypted", flag)), [7]);
         }
@@ -150,7 +150,8 @@ impl Nodes {
              ip address add {ipv6}/64 dev eth0 nodad; ip route add default via 2001:db8::1",
             boots = self.boots
         ));
-        let ranges = [[ipv4, ipv6], POD_RANGE, SERVICE_RANGE].map(|pair| self.of_families(pair));
+        let ranges =
+            [[ipv4, ipv6], POD_RANGE, SERVICE_RANGE].map(|pair| self.join_enabled_families(pair));
         let (ranges, mode) = (ranges.join(" "), self.settings.proxy_mode);
         self.cgroup.mount(&machine);
         machine.spawn("node", &format!("in-cgroup /etc/kubernetes/node.sh {ranges} {mode}"));
@@ -172,7 +173,7 @@ impl Nodes {
     }
 
     /// An IPv4 and an IPv6 value, as a flag of Kubernetes has them.
-    fn of_families(&self, values: [&str; 2]) -> String {
+    fn join_enabled_families(&self, values: [&str; 2]) -> String {
         values[..self.settings.families.len()].join(",")
     }
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use serde::Deserialize;
 use tests::prelude::*;
 
-use super::nodes::{NAMES, Nodes, converge};
+use super::nodes::{NAMES, Nodes, poll_until};
 
 /// The ports of every pod. The server on the second port identifies itself by the pod's number plus [`SECOND_PORT_ID_OFFSET`].
 pub(super) const PORTS: [u16; 2] = [8080, 9090];
-pub(super) const SECOND_PORT: usize = 100;
+pub(super) const SECOND_PORT_ID_OFFSET: usize = 100;
 pub(super) const HOST_PORT: u16 = 7000;
 /// The node ports of the services `far` and `local`, and the health check of the latter.
 pub(super) const NODE_PORTS: [u16; 3] = [30_080, 30_081, 30_082];
@@ -30,7 +30,7 @@ pub(super) enum Pod {
     /// A pod that becomes ready once the kubelet's probe has reached it.
     Probed,
     HostNetwork,
-    /// Runs for ten minutes after its deletion.
+    /// A pod that keeps running for ten minutes after its deletion.
     Leaving,
 }
 
@@ -105,7 +105,7 @@ pub(super) fn service(name: &str, selector: &str, keys: Value) -> Value {
     json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec })
 }
 
-/// Port 80, and 53 as the cluster's DNS service has it.
+/// The ports of a test service: 80, and also 53 as in the cluster's DNS service.
 fn ports(node_port: Option<u16>) -> Value {
     json!([
         { "name": "tcp", "port": 80, "targetPort": PORTS[0], "nodePort": node_port },
@@ -124,7 +124,7 @@ fn services() -> Vec<Value> {
         "type": "LoadBalancer", "ports": ports(Some(local)),
         "externalTrafficPolicy": "Local", "healthCheckNodePort": health,
     });
-    let special = [
+    let custom_services = [
         ("far", json!({ "type": "NodePort", "ports": ports(Some(far)) })),
         ("local", balancer),
         ("sticky", json!({ "sessionAffinity": "ClientIP" })),
@@ -132,7 +132,7 @@ fn services() -> Vec<Value> {
         ("named", json!({ "ports": named_ports })),
     ];
     let plain = ["near", "both", "host", "empty", "ready", "leaving"].map(|name| (name, json!({})));
-    special.into_iter().chain(plain).map(|(name, keys)| service(name, name, keys)).collect()
+    custom_services.into_iter().chain(plain).map(|(name, keys)| service(name, name, keys)).collect()
 }
 
 #[derive(Deserialize)]
@@ -195,11 +195,12 @@ impl Workload {
     pub(super) fn select(&mut self, name: &str, pod: Pod) {
         self.nodes.apply(&[service(name, pod.services()[0], json!({}))]);
         let families = self.nodes.settings.families;
-        converge("the service has its new backend", || {
-            let found = self.endpoints(name).into_iter().flat_map(|endpoint| endpoint.addresses);
-            let mut found: Vec<_> = found.collect();
-            found.sort();
-            found
+        poll_until("the service has its new backend", || {
+            let backend_addresses =
+                self.endpoints(name).into_iter().flat_map(|endpoint| endpoint.addresses);
+            let mut backend_addresses: Vec<_> = backend_addresses.collect();
+            backend_addresses.sort();
+            backend_addresses
                 .into_iter()
                 .eq(families.iter().map(|family| self.address(pod, *family)))
                 .then_some(())
@@ -216,7 +217,7 @@ impl Workload {
     pub(super) fn wait_for_proxies(&mut self) {
         let name = format!("barrier-{}", self.cluster_ips.len());
         self.nodes.apply(&[service(&name, "near", json!({}))]);
-        self.cluster_ips = converge("the services are listed", || {
+        self.cluster_ips = poll_until("the services are listed", || {
             let services = self.nodes.list::<Value>("/api/v1/services");
             let addresses =
                 |service: &Value| Vec::deserialize(&service["spec"]["clusterIPs"]).unwrap();
@@ -229,7 +230,7 @@ impl Workload {
             .iter()
             .flat_map(|node| self.cluster_ips[&name].iter().map(move |ip| (node, *ip)))
         {
-            converge(&format!("{} reaches {ip}", node.name()), || {
+            poll_until(&format!("{} reaches {ip}", node.name()), || {
                 node.can_connect((ip, 80), Duration::from_millis(500)).then_some(())
             });
         }
@@ -238,13 +239,13 @@ impl Workload {
     fn wait_for_pods(&mut self) {
         for pod in Pod::ALL {
             self.namespaces.entry(pod).or_insert_with(|| {
-                let netns = converge(&format!("{pod:?} runs"), || pod.find());
+                let netns = poll_until(&format!("{pod:?} runs"), || pod.find());
                 serve(&netns, PORTS[0], pod as usize);
-                serve(&netns, PORTS[1], pod as usize + SECOND_PORT);
+                serve(&netns, PORTS[1], pod as usize + SECOND_PORT_ID_OFFSET);
                 netns
             });
         }
-        self.pod_addresses = converge("the pods are ready", || {
+        self.pod_addresses = poll_until("the pods are ready", || {
             let objects = self.nodes.list::<Value>("/api/v1/pods");
             let addresses = Pod::ALL.into_iter().map(|pod| {
                 let status =
@@ -260,7 +261,7 @@ impl Workload {
             });
             addresses.collect()
         });
-        converge("the services have their endpoints", || {
+        poll_until("the services have their endpoints", || {
             let endpoints = self.endpoints_by_service();
             let is_listed = |pod: Pod, service: &str, ip: &IpAddr| {
                 endpoints.get(service).into_iter().flatten().any(|endpoint| {

@@ -64,7 +64,7 @@ fn run(topology: &mut Topology, files: &Files, cases: &[Case]) -> BTreeMap<Case,
     let client = |case: Case| Client::new(files, case.program, &route.client, route.destination);
     let (pool_cases, other_cases): (BTreeSet<Case>, _) =
         cases.iter().partition(|case| case.workload == Workload::Pool);
-    // The pools idle at the same time.
+    // All connection pools are opened concurrently, so that their idle periods overlap.
     let pools = concurrently(pool_cases, |case| (case, Pool::open(client(case))));
     if !pools.is_empty() {
         thread::sleep(IDLE_TIME);

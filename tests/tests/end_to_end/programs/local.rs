@@ -13,8 +13,9 @@ use tests::prelude::*;
 use super::program::Program;
 use super::topology::{Driver, Path, Route};
 
-/// The source of the host's connections to a port published at 127.0.0.1: on a bridge, and on heddle.
-pub(super) const HOST_ALIASES: [IpAddr; 2] = [GATEWAY, IpAddr::V4(Ipv4Addr::new(169, 254, 104, 2))];
+/// The source address of the host's connections to a port published at 127.0.0.1: with a Linux bridge, and with heddle.
+pub(super) const HOST_SOURCE_ADDRESSES: [IpAddr; 2] =
+    [GATEWAY, IpAddr::V4(Ipv4Addr::new(169, 254, 104, 2))];
 
 const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 1));
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 100));
@@ -32,7 +33,7 @@ impl LocalHost {
         let backends: &[&str] = if path == Path::BalancedVip { &["a", "b", "c"] } else { &["a"] };
         let plan = Plan::new().host(driver.settings()).network("web", "").port("client", "");
         let plan = backends.iter().fold(plan, |plan, name| plan.port(name, ""));
-        let bed = Testbed::prepare(plan.all_of(Kind::VethPacket));
+        let bed = Testbed::prepare(plan.with_all_ports_as(Kind::VethPacket));
         let lan = bed.add_lan(1500, &[LAN]);
         assign(bed.host(), NIC, &[HOST]);
         let mut host = Self { bed, lan, backends };

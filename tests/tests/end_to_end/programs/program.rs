@@ -29,7 +29,7 @@ pub(super) struct Spec {
     pub(super) one_shot: Option<&'static str>,
     /// A script that uploads the file `payload` and prints its download, on one connection. It can call `session` as a shell function.
     pub(super) bulk: Option<&'static str>,
-    /// A part of the first message, if the server speaks first.
+    /// A substring of the server's banner, for protocols in which the server sends first.
     pub(super) greeting: Option<&'static str>,
 }
 

@@ -112,7 +112,7 @@ impl Topology {
 }
 
 impl Driver {
-    /// The lines for `[host]`.
+    /// The lines that this data path needs in the `[host]` table of the configuration.
     pub(super) fn settings(self) -> &'static str {
         if self == Self::OffloadOff { "offload = \"off\"\n" } else { "" }
     }

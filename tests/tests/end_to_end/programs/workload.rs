@@ -2,7 +2,7 @@
 
 use tests::prelude::*;
 
-use super::local::HOST_ALIASES;
+use super::local::HOST_SOURCE_ADDRESSES;
 use super::process::{Client, Server, Session};
 use super::program::{DNS_PORTS, Program, Reply};
 
@@ -153,7 +153,7 @@ fn query_many_servers(client: Client<'_>) -> Vec<Exchange> {
 /// The client's address as the server sees it.
 fn source(reply: Reply) -> String {
     match reply.client.map(|client| client.ip()) {
-        Some(address) if HOST_ALIASES.contains(&address) => "the host".to_owned(),
+        Some(address) if HOST_SOURCE_ADDRESSES.contains(&address) => "the host".to_owned(),
         Some(address) => address.to_string(),
         None => "an unreported address".to_owned(),
     }

@@ -50,7 +50,7 @@ const OBJECT_ROUTES: &str = "\
     /v1/endpoints/web /v1/endpoints/db /v1/endpoints/queue /v1/networks/secure /v1/networks/plain \
     /v1/networks/local /v1/networks/tagged /v1/networks/trunk";
 
-/// Reports that mix stored facts with counters and times, and the keys that hold the facts.
+/// API reports that mix stored state with counters and times, each with the JSON keys that hold the stored state.
 pub(crate) const REPORTS: [(&str, &[&str]); 5] = [
     ("/v1/networks/docker-0123456789ab", &["name", "driver", "subnets"]),
     ("/v1/ports", &["ports", "name", "network", "kind", "addresses", "state"]),

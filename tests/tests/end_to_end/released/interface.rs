@@ -76,19 +76,19 @@ fn annotation<'t>(text: &'t str, label: &str) -> impl Iterator<Item = &'t str> +
 /// Every route, parameter, status, key, type and fixed value of a JSON schema or an OpenAPI document.
 /// References are followed, so the names of definitions may change.
 pub(crate) fn schema(document: &Value) -> Names {
-    let mut walk = SchemaWalk { document, references: Vec::new(), names: Names::new() };
-    walk.visit(document, "");
-    walk.names
+    let mut visitor = SchemaVisitor { document, references: Vec::new(), names: Names::new() };
+    visitor.visit(document, "");
+    visitor.names
 }
 
-struct SchemaWalk<'d> {
+struct SchemaVisitor<'d> {
     document: &'d Value,
     /// The references that lead to the current node, to stop at a recursive type.
     references: Vec<&'d str>,
     names: Names,
 }
 
-impl<'d> SchemaWalk<'d> {
+impl<'d> SchemaVisitor<'d> {
     fn visit(&mut self, node: &'d Value, path: &str) {
         for (keyword, value) in node.as_object().into_iter().flatten() {
             let items = as_items(value).iter();

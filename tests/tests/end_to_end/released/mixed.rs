@@ -1,4 +1,4 @@
-//! A released binary and today's in one cluster, and `heddle upgrade` from the one to the other.
+//! A released binary and the current one in the same cluster, and `heddle upgrade` from the former to the latter.
 
 use super::hosts::{FIRST_ADDRESS, Host, HostPair, SECOND_ADDRESS, retry};
 use super::*;
@@ -39,7 +39,7 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     for upgraded_host in order {
         let before = hosts[0].objects().unwrap();
         let reopened_ports = hosts[upgraded_host].upgrade(&heddle());
-        // A release has a packet socket on a named bridge, where heddle now has a TAP as a port.
+        // Earlier releases attach to a named bridge with a packet socket, whereas the current version adds a TAP as a bridge port.
         let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
         let reopened =
             |name| format!("port `{name}` (af_packet) is reopened: packets are lost meanwhile");
@@ -57,7 +57,7 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
         }
     }
 
-    // The owner's next change hands the service over to the cluster, and then any host can change it.
+    // The next change by the host that created the service transfers it to the cluster. After that, any host can change it.
     retry("the handover", || {
         hosts[0].run("service update front --drain 47s");
         let service = hosts[1].run("service inspect front");

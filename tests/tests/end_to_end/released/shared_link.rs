@@ -14,7 +14,7 @@ test_each_release! {
     #[ignore = "it needs the released binary: tests/run released"]
     networks_get_their_devices_and_keep_their_connections,
     #[ignore = "it needs the released binary: tests/run released"]
-    a_rule_for_the_shared_link_keeps_its_effect_until_it_is_replaced,
+    a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade,
 }
 
 fn networks_get_their_devices_and_keep_their_connections(release: &Release) {
@@ -28,7 +28,7 @@ fn networks_get_their_devices_and_keep_their_connections(release: &Release) {
     }
 }
 
-fn a_rule_for_the_shared_link_keeps_its_effect_until_it_is_replaced(release: &Release) {
+fn a_firewall_rule_for_the_egress_device_still_applies_after_an_upgrade(release: &Release) {
     let mut bed = start(&release.binary(), Kind::Tap);
     let rule = |device| {
         format!("iptables -w -A FORWARD -i {device} -p tcp --dport {BLOCKED_PORT} -j DROP")

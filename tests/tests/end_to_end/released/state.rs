@@ -1,4 +1,4 @@
-//! Today's binary starts from state directories that the releases wrote.
+//! The current binary starts from state directories that earlier releases wrote.
 
 use redb::{
     Database, ReadOnlyDatabase, ReadableDatabase, ReadableTableMetadata, TableDefinition,
@@ -12,7 +12,7 @@ use super::*;
 /// is taken for a released one that was renamed.
 const ADDED_NAMES: [&str; 3] = ["cluster-records.json", "host.json", "reserve"];
 /// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
-const NEVER_EMPTY: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
+const NEVER_EMPTY_TABLES: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
 
 test_each_release! {
     a_standalone_host_keeps_its_objects_and_can_remove_them,
@@ -27,12 +27,15 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
     host.remove_objects();
     host.stop();
 
-    // Rows stay behind in a table that today's binary does not know.
+    // Leftover rows would show that the current binary does not know one of the released database tables.
     let after = Contents::of(&pair.state());
     after.assert_nothing_renamed(&before);
     for (table, rows) in &before.tables {
         assert!(*rows > 0, "the fixture has no row in {table}");
-        assert!(after.tables[table] == 0 || NEVER_EMPTY.contains(&&**table), "{table} keeps rows");
+        assert!(
+            after.tables[table] == 0 || NEVER_EMPTY_TABLES.contains(&&**table),
+            "{table} keeps rows"
+        );
     }
 }
 
@@ -53,7 +56,7 @@ fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
     assert_names(&before.keys, &after.keys);
 }
 
-/// A manager that has no snapshot replays its log and takes one, which shows today's keys.
+/// A manager without a Raft snapshot replays its log and takes a new snapshot, which has the JSON keys of the current version.
 fn a_raft_snapshot_keeps_its_keys(release: &Release) {
     let pair = HostPair::new(release);
     unpack(release, "manager", &pair);
@@ -67,9 +70,9 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
         take_snapshot(&pair).ok_or_else(|| "there is none".to_owned())
     });
     // These keys are ignored, because they depend on each host's last request and on the addresses in quarantine.
-    let is_lasting = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
+    let is_stable_key = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
     let [released, current] = [released, current].map(|snapshot| {
-        let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_lasting);
+        let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_stable_key);
         keys.map(|key| key.replace(|c: char| c.is_ascii_digit(), "")).collect()
     });
     assert_names(&released, &current);
@@ -94,7 +97,7 @@ fn unpack(release: &Release, name: &str, pair: &HostPair) -> Contents {
     Contents::of(&pair.state())
 }
 
-/// Starts today's binary and waits until it returns the objects as the released one did.
+/// Starts the current binary, and waits until its API returns the same objects as the released binary did.
 fn start<'s>(release: &Release, name: &str, pair: &'s HostPair) -> Host<'s> {
     let released = fs::read_to_string(release.fixture(&format!("{name}.json"))).unwrap();
     let released: Objects = serde_json::from_str(&released).unwrap();

@@ -120,7 +120,7 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
 
 #[test]
 #[ignore = "it waits for retries: tests/run swarm-faults"]
-fn a_member_is_not_promoted_in_place_of_a_swarm_manager() {
+fn a_non_swarm_host_with_a_swarm_managers_name_is_not_promoted() {
     let swarm = Swarm::install();
     let [first, second, third] = HOSTS.map(|host| swarm.host(host));
     first.run("docker swarm init");
@@ -136,7 +136,7 @@ fn a_member_is_not_promoted_in_place_of_a_swarm_manager() {
 
 #[test]
 #[ignore = "it starts three engines: tests/run swarm-faults"]
-fn a_member_with_another_name_and_address_is_replaced_and_removed_with_its_node() {
+fn a_member_whose_name_and_address_differ_from_its_swarm_node_is_replaced_and_removed() {
     let swarm = Swarm::install();
     let [first, second, _] = HOSTS.map(|host| swarm.host(host));
     second.signal("heddle", "TERM");
@@ -164,7 +164,7 @@ fn addresses_that_the_swarm_reuses_work_at_once() {
     swarm.host(0).run("docker network create --driver heddle:swarm --subnet 10.67.0.0/28 mynet");
     let scenario = Scenario { clients: Clients::start(swarm.router.netns()), swarm };
     let manager = scenario.swarm.host(0);
-    // Each round takes four of 13 addresses, so those of tasks become virtual IPs and the reverse.
+    // Each round uses four of the subnet's 13 addresses, so former task addresses are reused as virtual IPs and vice versa.
     for _ in 0..5 {
         manager.run(SERVICE);
         scenario.wait_for_service(&HOSTS);

@@ -28,9 +28,9 @@ enum Fault {
     ColdStart,
     Partition,
     EngineStop,
-    /// Planned: demotion and promotion.
+    /// Planned maintenance: a manager is demoted and then promoted again.
     RoleChange,
-    /// Planned: the node is drained, leaves, is removed and joins again.
+    /// Planned maintenance: the node is drained, leaves the swarm, is removed, and joins again.
     Removal,
 }
 

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use crate::rig::{Family, Guest, Heddle, Lan};
 
 cases! { |guest|
-    esp_gcm: run(guest, PLAIN),
-    esp_chacha20: run(guest, Esp { cipher: CHACHA20_POLY1305, ..PLAIN }),
-    esp_esn: run(guest, Esp { cipher: AES_256_GCM, esn: true, ..PLAIN }),
-    esp_tunnel: run(guest, Esp { mode: "tunnel", ..PLAIN }),
-    esp_ipv6: run(guest, Esp { family: Family::V6, ..PLAIN }),
-    /// heddle's defaults for a manual SA.
-    esp_in_udp: run(guest, IN_UDP),
-    esp_udp_sockets: run(guest, Esp { udp_encap: true, io: Some("udp"), ..PLAIN }),
+    esp_gcm: run(guest, NATIVE_ESP),
+    esp_chacha20: run(guest, Esp { cipher: CHACHA20_POLY1305, ..NATIVE_ESP }),
+    esp_esn: run(guest, Esp { cipher: AES_256_GCM, esn: true, ..NATIVE_ESP }),
+    esp_tunnel: run(guest, Esp { mode: "tunnel", ..NATIVE_ESP }),
+    esp_ipv6: run(guest, Esp { family: Family::V6, ..NATIVE_ESP }),
+    /// The test case with heddle's default settings for a manually keyed SA.
+    esp_in_udp: run(guest, ESP_IN_UDP),
+    esp_udp_sockets: run(guest, Esp { udp_encap: true, io: Some("udp"), ..NATIVE_ESP }),
 }
 
 #[derive(Clone, Copy)]
@@ -54,9 +54,9 @@ fn run(guest: &Guest, esp: Esp) {
     heddle.stop();
 }
 
-/// [`add_sas`] with heddle's defaults for a manual SA.
+/// Calls [`add_sas`] with heddle's default settings for a manually keyed SA: ESP in UDP, with ESN.
 pub(super) fn add_esp_in_udp(lan: &Lan) -> String {
-    add_sas(lan, IN_UDP)
+    add_sas(lan, ESP_IN_UDP)
 }
 
 /// Gives the peer its SAs, and returns heddle's tables for them.
@@ -129,7 +129,7 @@ const CHACHA20_POLY1305: Cipher =
     Cipher { heddle: "chacha20-poly1305", kernel: "rfc7539esp(chacha20,poly1305)", key_bytes: 32 };
 
 /// ESP directly in IP, which heddle supports by AF_XDP only.
-const PLAIN: Esp = Esp {
+const NATIVE_ESP: Esp = Esp {
     cipher: AES_128_GCM,
     mode: "transport",
     esn: false,
@@ -138,4 +138,4 @@ const PLAIN: Esp = Esp {
     io: Some("af_xdp"),
 };
 
-const IN_UDP: Esp = Esp { udp_encap: true, esn: true, io: None, ..PLAIN };
+const ESP_IN_UDP: Esp = Esp { udp_encap: true, esn: true, io: None, ..NATIVE_ESP };

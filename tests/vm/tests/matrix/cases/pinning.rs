@@ -28,7 +28,7 @@ pub(crate) fn pinned_in_cpuset(guest: &Guest) {
 
 fn run_pinned(guest: &Guest, command: &str, allowed_cores: &[usize]) {
     let lan = Lan::new(guest).with_af_xdp().up();
-    let heddle = Heddle::start_by(guest, &(lan.overlay() + &lan.service()), command);
+    let heddle = Heddle::start_with_wrapper(guest, &(lan.overlay() + &lan.service()), command);
     let workers = heddle.workers();
     assert!(workers.len() >= 2, "{workers:?}");
     let mut cores = BTreeSet::new();

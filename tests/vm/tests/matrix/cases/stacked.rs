@@ -40,7 +40,7 @@ pub(crate) fn bond_balance_xor(guest: &Guest) {
     heddle.stop();
 }
 
-/// AF_XDP would lose frames here, so even `direct_return` must not select it.
+/// AF_XDP would lose frames on a bridge with two ports, so even `direct_return` must not select it.
 pub(crate) fn bridge_two_ports(guest: &Guest) {
     let lan = Lan { direct_return: true, ..bridge(guest) };
     guest.host().run(

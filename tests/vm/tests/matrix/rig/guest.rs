@@ -105,7 +105,7 @@ impl Guest {
     pub(super) fn print_state(&self) {
         let links = "ip -s link show up; ip -br address; ip neighbour; grep -E '^(Tcp|Udp):' /proc/net/snmp";
         for (shell, script) in [
-            (self.host(), heddle::STATE),
+            (self.host(), heddle::PRINT_STATE_SCRIPT),
             (self.host(), "dmesg | tail -n 60"),
             (self.host(), links),
             (self.namespace("container"), links),

@@ -7,7 +7,7 @@ use super::shell::Shell;
 use super::{Guest, eventually};
 
 /// Prints heddle's state after a failure.
-pub(super) const STATE: &str = "cd /tmp/heddle; cat heddle.toml; tail -n 60 log
+pub(super) const PRINT_STATE_SCRIPT: &str = "cd /tmp/heddle; cat heddle.toml; tail -n 60 log
     for view in ports services drops counters; do timeout 10 heddle show $view; done";
 
 pub(crate) struct Heddle<'a>(Shell<'a>);
@@ -32,12 +32,12 @@ pub(crate) struct Worker {
 impl<'a> Heddle<'a> {
     #[track_caller]
     pub(crate) fn start(guest: &'a Guest, configuration: &str) -> Self {
-        Self::start_by(guest, configuration, "")
+        Self::start_with_wrapper(guest, configuration, "")
     }
 
     /// Starts heddle as the argument of a command such as `taskset`, which must `exec` it.
     #[track_caller]
-    pub(crate) fn start_by(guest: &'a Guest, configuration: &str, command: &str) -> Self {
+    pub(crate) fn start_with_wrapper(guest: &'a Guest, configuration: &str, command: &str) -> Self {
         let heddle = Self(guest.host());
         heddle.0.run(&format!(
             "mkdir -p /tmp/heddle; cd /tmp/heddle; cat >heddle.toml <<'END'\n{configuration}\nEND

@@ -9,11 +9,11 @@ use vm::echo;
 use super::shell::Shell;
 use super::{Guest, Heddle, eventually};
 
-/// The last part of addresses, on the LAN or in the overlay.
-const PEER_BYTE: u8 = 130;
-const HOST_BYTE: u8 = 12;
-const CONTAINER_BYTE: u8 = 66;
-const VIP_BYTE: u8 = 2;
+/// The last octets of the addresses, on the LAN or in the overlay.
+const PEER_LAST_OCTET: u8 = 130;
+const HOST_LAST_OCTET: u8 = 12;
+const CONTAINER_LAST_OCTET: u8 = 66;
+const VIP_LAST_OCTET: u8 = 2;
 
 const PUBLISHED_PORT: u16 = 8080;
 const PEER_MAC: &str = "02:00:00:00:00:82";
@@ -86,23 +86,23 @@ impl<'a> Lan<'a> {
              ip link add overlay address {PEER_MAC} type vxlan id 5000 local {peer} remote {host} dstport {}
              {}",
             self.vxlan_port,
-            self.configure("overlay", self.overlay_mtu(), self.on_overlay(PEER_BYTE))
+            self.configure("overlay", self.overlay_mtu(), self.on_overlay(PEER_LAST_OCTET))
         ));
         self.peer.wait_for_ping(host, self.mtu);
         self
     }
 
     pub(crate) fn host_address(&self) -> IpAddr {
-        self.on_lan(HOST_BYTE)
+        self.on_lan(HOST_LAST_OCTET)
     }
 
     pub(crate) fn peer_address(&self) -> IpAddr {
-        self.on_lan(PEER_BYTE)
+        self.on_lan(PEER_LAST_OCTET)
     }
 
     /// The container's address in a network with a parent.
     pub(crate) fn container_address(&self) -> IpAddr {
-        self.on_lan(CONTAINER_BYTE)
+        self.on_lan(CONTAINER_LAST_OCTET)
     }
 
     /// The configuration of an overlay with the container and the peer.
@@ -119,8 +119,8 @@ impl<'a> Lan<'a> {
             self.peer_address(),
             self.with_prefix(self.on_overlay(0)),
             if self.encrypted { ", encrypted = true" } else { "" },
-            self.on_overlay(PEER_BYTE),
-            port(self.on_overlay(CONTAINER_BYTE)),
+            self.on_overlay(PEER_LAST_OCTET),
+            port(self.on_overlay(CONTAINER_LAST_OCTET)),
         )
     }
 
@@ -135,7 +135,7 @@ impl<'a> Lan<'a> {
             ports = [{{ target = {}, published = {PUBLISHED_PORT} }}]
             backends = [{{ endpoint = "container" }}]
             "#,
-            self.on_overlay(VIP_BYTE),
+            self.on_overlay(VIP_LAST_OCTET),
             echo::PORT,
         )
     }
@@ -163,7 +163,8 @@ impl<'a> Lan<'a> {
 
     #[track_caller]
     pub(crate) fn check_overlay(&self) {
-        let (container, peer) = (self.on_overlay(CONTAINER_BYTE), self.on_overlay(PEER_BYTE));
+        let (container, peer) =
+            (self.on_overlay(CONTAINER_LAST_OCTET), self.on_overlay(PEER_LAST_OCTET));
         self.check_between(container, peer, self.overlay_mtu());
     }
 
@@ -262,7 +263,7 @@ impl<'a> Lan<'a> {
     }
 }
 
-/// Ignores the reasons, which follow in parentheses.
+/// Whether the I/O mode is zero-copy. The explanation that follows the mode in parentheses is ignored.
 fn is_zero_copy(mode: &str) -> bool {
     mode.starts_with("af_xdp") && mode.split(" (").next().unwrap().contains("zero-copy")
 }
