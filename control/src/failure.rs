@@ -17,7 +17,6 @@ pub struct Failure {
 
 const EXIT_SUCCESS: u8 = 0;
 const EXIT_FAILURE: u8 = 1;
-/// Exit code for a usage or configuration error.
 const EXIT_USAGE: u8 = 2;
 
 impl Failure {

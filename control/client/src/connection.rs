@@ -66,7 +66,7 @@ impl Client {
         })
     }
 
-    /// The underlying asynchronous client.
+    /// The underlying [`AsyncClient`], for use with [`block_on`](Self::block_on).
     pub fn heddle(&self) -> &AsyncClient {
         &self.inner
     }
@@ -155,10 +155,9 @@ impl AsyncClient {
         if response.status().is_success() {
             return Ok(response.into_body());
         }
-        Err(rejection(response.status(), &self.json(response).await?))
+        Err(error_from_response(response.status(), &self.json(response).await?))
     }
 
-    /// The next chunk of a body; `None` at its end.
     async fn chunk(&self, body: &mut Incoming) -> Result<Option<Bytes>, Error> {
         let Some(frame) = body.frame().await else { return Ok(None) };
         let frame = frame.map_err(|error| self.disconnected(error))?;
@@ -186,7 +185,7 @@ impl AsyncClient {
     async fn read(&self, response: Response<Incoming>) -> Result<Value, Error> {
         let status = response.status();
         let body = self.json(response).await?;
-        if status.is_success() { Ok(body) } else { Err(rejection(status, &body)) }
+        if status.is_success() { Ok(body) } else { Err(error_from_response(status, &body)) }
     }
 
     /// The whole body of a response; null if it is not JSON.
@@ -224,7 +223,7 @@ impl Lines<'_> {
     }
 }
 
-/// The signals that end a command: SIGINT and SIGTERM.
+/// Listens for the signals that end a command: SIGINT and SIGTERM.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -248,8 +247,7 @@ impl Signals {
     }
 }
 
-/// The error that a response with an error status reports.
-fn rejection(status: StatusCode, body: &Value) -> Error {
+fn error_from_response(status: StatusCode, body: &Value) -> Error {
     let message = body.get("error").and_then(Value::as_str);
     let message = message.map_or_else(|| format!("heddle returned HTTP {status}"), str::to_owned);
     Error::Rejected { status, message }

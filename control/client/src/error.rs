@@ -9,44 +9,23 @@ use thiserror::Error;
 
 /// Why a request to the API failed.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// Nothing accepts connections at the socket.
     #[error("cannot connect to heddle at {}: {source}; {}", socket.display(), advice(source))]
-    Unreachable {
-        /// The API socket.
-        socket: PathBuf,
-        /// The error of connect(2).
-        source: io::Error,
-    },
-    /// The connection failed before the response was complete.
+    Unreachable { socket: PathBuf, source: io::Error },
     #[error("{}: API connection lost: {source}", socket.display())]
-    Disconnected {
-        /// The API socket.
-        socket: PathBuf,
-        /// The HTTP error.
-        source: hyper::Error,
-    },
-    /// No response arrived in time.
+    Disconnected { socket: PathBuf, source: hyper::Error },
     #[error("heddle did not respond within {0:?}")]
     Timeout(Duration),
-    /// heddle accepted a request to stop and is still running.
     #[error("heddle did not stop within {0:?}")]
     StillRunning(Duration),
     /// The request cannot be encoded, for example because a name is not valid in a path.
     #[error(transparent)]
     InvalidRequest(#[from] hyper::http::Error),
-    /// The response body does not have the expected structure.
     #[error("unexpected response from heddle: {0}")]
     Decode(#[from] serde_json::Error),
-    /// heddle responded with an error status.
     #[error("{message}")]
-    Rejected {
-        /// The HTTP status.
-        status: StatusCode,
-        /// The `error` field of the response.
-        message: String,
-    },
-    /// The client's runtime or signal handlers could not be set up.
+    Rejected { status: StatusCode, message: String },
     #[error("cannot {0}: {1}")]
     System(&'static str, #[source] io::Error),
 }

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-/// Keys of a configuration table as the user gave them. The daemon validates them.
+/// The keys and values of a configuration table such as `[[network]]`, as the user gave them. The daemon validates them.
 pub type Keys = Map<String, Value>;
 
 /// A network.
@@ -42,25 +42,25 @@ pub struct Network {
     pub vni: Option<u32>,
     /// The names of its endpoints on this host.
     pub endpoints: Vec<String>,
-    /// All keys, including those above, for comparison with free-form options.
+    /// The network's whole JSON object, including the fields above, for comparison with the user's free-form options.
     #[serde(skip)]
     pub keys: Keys,
 }
 
 impl Network {
-    /// Whether its flows can be offloaded: it has no parent with `io = "af_xdp"`. With encryption, only the
-    /// flows that stay on this host are.
+    /// Whether the network's flows can be offloaded to the kernel, which a parent device with `io = "af_xdp"`
+    /// prevents. In an encrypted network, only flows that stay on this host are offloaded.
     pub fn has_offload(&self) -> bool {
         let has_af_xdp = self.keys.get("io").is_some_and(|io| io == "af_xdp");
         !(self.parent.is_some() && has_af_xdp)
     }
 
-    /// The device for a new container. Only a veth is offloaded, but workers serve a TAP about 5 % faster.
+    /// The device type for a new container: a veth, which flow offload needs, or else a TAP, which workers serve about 5 % faster.
     pub fn endpoint_kind(&self) -> EndpointKind {
         if self.has_offload() { EndpointKind::Veth } else { EndpointKind::Tap }
     }
 
-    /// Decodes a network and keeps its keys.
+    /// Decodes a network from its JSON object, and keeps that object in the field `keys`.
     pub fn from_keys(keys: Keys) -> Result<Self, serde_json::Error> {
         let network = Self::deserialize(&keys)?;
         Ok(Self { keys, ..network })
@@ -135,7 +135,7 @@ pub struct EndpointSpec<'a> {
     /// Rate limits by direction, `ingress` or `egress`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<&'a str, RateLimit>,
-    /// Whether the endpoint may take its static addresses while they are in quarantine.
+    /// Whether the endpoint may take its static addresses even if they were released so recently that they are still held back from reuse.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reuse: bool,
     /// Whether the daemon allocates addresses.
@@ -215,7 +215,7 @@ pub struct Port {
     pub kind: EndpointKind,
     /// Whether the switch forwards its frames.
     pub state: PortState,
-    /// The reason that the port is not served.
+    /// The reason that the switch does not forward the port's frames.
     pub reason: Option<String>,
     /// The current name of the endpoint's device.
     pub device: Option<String>,
@@ -251,12 +251,12 @@ pub struct ServiceSpec {
     /// Static virtual IP addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub vip: Vec<IpAddr>,
-    /// The service's ports, unless `options` has them.
+    /// The service's ports; empty if they are given as the key `ports` in `options`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<HostPort>,
     /// The service's backends.
     pub backends: Vec<BackendSpec>,
-    /// Further keys of `[[service]]`.
+    /// Further configuration keys of the `[[service]]` table.
     #[serde(flatten)]
     pub options: Keys,
 }
@@ -305,7 +305,7 @@ impl Service {
     }
 }
 
-/// The entries of a list that are addresses with a prefix length; others are skipped.
+/// Deserializes a list of addresses in CIDR notation, and skips entries of any other form.
 fn prefixes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<IpNet>, D::Error> {
     let list = Value::deserialize(deserializer)?;
     let items = list.as_array().into_iter().flatten();
@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_use_the_keys_of_the_api() {
+    fn request_bodies_serialize_with_the_api_field_names() {
         let port = |published: &str| {
             let (target, published) = ("80".parse().unwrap(), published.parse().unwrap());
             json!(HostPort { target, protocol: "tcp".into(), published })

@@ -49,7 +49,7 @@ impl AsyncClient {
         self.delete(&format!("/v1/networks/{name}")).await
     }
 
-    /// The value of a record in a network's plugin data.
+    /// Looks up the value of a key-value record that a plug-in has stored with a network.
     pub async fn record(
         &self,
         network: &str,
@@ -69,7 +69,7 @@ impl AsyncClient {
         Ok(records.find(|record| record.key == key).map(|record| record.value))
     }
 
-    /// Stores a record of this host.
+    /// Stores a key-value record with a network. The record belongs to this host.
     pub async fn put_record(
         &self,
         network: &str,
@@ -80,7 +80,7 @@ impl AsyncClient {
         self.call(Method::PUT, &path, Some(&json!({ "value": value }))).await.map(drop)
     }
 
-    /// Deletes a record of this host.
+    /// Deletes a key-value record that this host has stored with a network.
     pub async fn delete_record(
         &self,
         network: &str,
@@ -108,7 +108,7 @@ impl AsyncClient {
         self.request(Method::POST, "/v1/endpoints", Some(json!(spec))).await
     }
 
-    /// Creates an endpoint. The inner error is the reason why it waits for its device.
+    /// Creates an endpoint. The inner `Err` means that the endpoint exists but its device could not be opened, and gives the reason.
     pub async fn open_endpoint(
         &self,
         spec: &EndpointSpec<'_>,
@@ -168,12 +168,11 @@ impl AsyncClient {
         self.call(Method::POST, "/v1/services", Some(&json!(spec))).await.map(drop)
     }
 
-    /// Sets `keys` of a service, if it exists, to their values in `spec`; those that `spec` lacks
-    /// are reset.
+    /// Updates a service, if it exists: each setting named in `keys` gets its value from `spec`, or its default if `spec` has none.
     pub async fn update_service(&self, spec: &ServiceSpec, keys: &[&str]) -> Result<(), Error> {
         let (values, path) = (json!(spec), format!("/v1/services/{}", spec.name));
         let patch: Value = keys.iter().map(|&key| (key, values[key].clone())).collect();
-        optional(self.call(Method::PATCH, &path, Some(&patch)).await).map(drop)
+        none_if_not_found(self.call(Method::PATCH, &path, Some(&patch)).await).map(drop)
     }
 
     /// Deletes a service.
@@ -181,7 +180,7 @@ impl AsyncClient {
         self.delete(&format!("/v1/services/{name}")).await
     }
 
-    /// This host, if it is a member of a cluster.
+    /// This host's member entry in the cluster; `None` if it is in no cluster.
     pub async fn cluster_member(&self) -> Result<Option<ClusterMember>, Error> {
         #[derive(Deserialize)]
         struct Status {
@@ -214,11 +213,11 @@ impl AsyncClient {
     }
 
     async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Error> {
-        optional(self.request(Method::GET, path, None).await)
+        none_if_not_found(self.request(Method::GET, path, None).await)
     }
 
     async fn delete(&self, path: &str) -> Result<(), Error> {
-        optional(self.call(Method::DELETE, path, None).await).map(drop)
+        none_if_not_found(self.call(Method::DELETE, path, None).await).map(drop)
     }
 
     async fn request<T: DeserializeOwned>(
@@ -231,8 +230,7 @@ impl AsyncClient {
     }
 }
 
-/// Maps HTTP 404 to `None`.
-fn optional<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+fn none_if_not_found<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.is_not_found() => Ok(None),
         result => result.map(Some),

@@ -62,7 +62,7 @@ pub struct ServiceKeys {
 }
 
 impl ServiceKeys {
-    /// The keys that were given, as the API takes them.
+    /// The flags that the user gave, as the JSON body of an API request.
     pub fn json(&self) -> Map<String, Value> {
         given([
             ("network", self.network.as_ref().map(|network| json!(network))),
@@ -79,7 +79,7 @@ impl ServiceKeys {
         ])
     }
 
-    /// All backends as a list, or those that change as a table.
+    /// The API's `backends` value: a map of the changes from `--backend-add` and `--backend-rm`, or else the full list from `--backend`.
     fn backends(&self) -> Option<Value> {
         let removed = self.backend_rm.iter().map(|name| (backend_name(name), Value::Null));
         let added = self
@@ -94,7 +94,7 @@ impl ServiceKeys {
     }
 }
 
-/// A backend's name and its other keys.
+/// A parsed `--backend` argument: the backend's name and its settings, such as the weight.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     /// An endpoint's name, a label, or an address.
@@ -115,7 +115,7 @@ impl Backend {
     }
 }
 
-/// The API's name for a backend, in which a label is its alias.
+/// The API's name for a backend. A label such as `app=web` is converted to the endpoint alias that represents it.
 pub fn backend_name(text: &str) -> String {
     text.split_once('=').map_or_else(|| text.to_owned(), |(key, value)| label_alias(key, value))
 }
@@ -132,7 +132,7 @@ pub fn parse_flags<'f>(
     }
     let words = flags.map(|(flag, value)| format!("--{flag}={value}"));
     let result = Flags::try_parse_from(words);
-    // The other lines are usage text.
+    // Only the first line of a clap error is the message; the rest is usage text.
     let first_line =
         |error: clap::Error| error.to_string().lines().next().unwrap_or_default().to_owned();
     result.map(|flags| flags.keys.json()).map_err(first_line).map_err(FlagError)
@@ -185,7 +185,7 @@ pub fn some_list<T: Serialize>(values: &[T]) -> Option<Value> {
     (!values.is_empty()).then(|| json!(values))
 }
 
-/// A JSON object of the keys that have a value.
+/// Builds a JSON object from key-value pairs, and omits the pairs whose value is `None`.
 pub fn given<const N: usize>(keys: [(&str, Option<Value>); N]) -> Map<String, Value> {
     keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }

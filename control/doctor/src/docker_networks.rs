@@ -1,4 +1,4 @@
-//! Docker networks on different hosts that have one subnet, but are separate networks of the cluster.
+//! Finds Docker networks on different hosts that use the same subnet, but are not connected because heddle has them as separate networks.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ struct Subnet {
     prefix: IpNet,
 }
 
-/// Warns of each subnet that several Docker networks of the cluster have.
+/// Warns of each subnet that more than one Docker network in the cluster uses.
 pub fn check_docker_networks(client: &Client) -> Result<Vec<Check>, client::Error> {
     let List { networks } = serde_json::from_value(client.fetch("/v1/networks")?)?;
     let mut by_subnet = BTreeMap::<_, Vec<_>>::new();

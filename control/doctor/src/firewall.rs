@@ -12,8 +12,8 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::{Check, Daemon, Network, Port, Purpose, Setup};
 
-/// Peers for which the input hook is evaluated. The probes cover all peers.
-const MAX_SOURCES: usize = 16;
+/// The maximum number of peer addresses against which the firewall's input chains are evaluated. Path probes still cover all peers.
+const MAX_EVALUATED_PEERS: usize = 16;
 
 pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let rules = Check::new("firewall", "rules");
@@ -22,8 +22,9 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     }
     let device = setup.host_device.clone().unwrap_or_else(|| Outside::default().device);
     let outside = Outside { device: device.clone(), ..Outside::default() };
-    let by_device = |subnet: IpNet| (device_of(setup, daemon, &outside, subnet), vec![subnet]);
-    let devices: Vec<_> = setup.forwarded_subnets().into_iter().map(by_device).collect();
+    let with_device =
+        |subnet: IpNet| (host_device_for(setup, daemon, &outside, subnet), vec![subnet]);
+    let devices: Vec<_> = setup.forwarded_subnets().into_iter().map(with_device).collect();
     let report = match firewall::inspect_devices(&device, &devices) {
         Ok(report) => report,
         Err(error) => return vec![rules.skip(format!("cannot read the rules: {error}"))],
@@ -31,7 +32,7 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let name_check = firewall::unusable_name(&device).filter(|_| setup.adds_allow_rules);
     let name_check = name_check
         .map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
-    let link_checks = check_shared_link(setup, daemon, &outside);
+    let link_checks = check_shared_host_device(setup, daemon, &outside);
     let names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
     let rules = match names.is_empty() {
         true => rules.ok("no other firewall has IP filter chains for input or forwarded traffic"),
@@ -42,7 +43,7 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         return checks;
     }
     let (egress, published) = (setup.egress_subnets(), setup.published_subnets());
-    let will_allow = setup.adds_allow_rules && !daemon.is_running();
+    let will_add_rules = setup.adds_allow_rules && !daemon.is_running();
     for entries in report.forwarding.chunk_by(|entry, next| entry.subnet == next.subnet) {
         let subnet = entries[0].subnet;
         let is_used = |entry: &&Forwarding| match entry.traffic {
@@ -50,12 +51,15 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             _ => egress.contains(&subnet),
         };
         let used_entries: Vec<_> = entries.iter().filter(is_used).cloned().collect();
-        checks.push(check_forwarding(&used_entries, will_allow));
+        checks.push(check_forwarding(&used_entries, will_add_rules));
     }
     for &subnet in setup.routed_networks().flat_map(|network| &network.subnets) {
-        let outcome =
-            report.to_gateway(&device_of(setup, daemon, &outside, subnet), subnet, will_allow);
-        // Closing the host's ports is the purpose of its firewall, also with a Linux bridge.
+        let outcome = report.to_gateway(
+            &host_device_for(setup, daemon, &outside, subnet),
+            subnet,
+            will_add_rules,
+        );
+        // Not a fault: a host's firewall is meant to close the host's ports to containers, and does so with a Linux bridge too.
         if let Outcome::Blocked(rule) = outcome {
             let detail = format!(
                 "{rule} closes the host's ports to endpoints, except those with a rule of their own"
@@ -72,13 +76,14 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     checks
 }
 
-/// The device by which the host forwards a subnet's traffic, or will.
-fn device_of(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -> String {
+/// The name of the host device through which a subnet is routed; if the daemon is not running, the name that it will use.
+fn host_device_for(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -> String {
     let network = setup.routed_networks().find(|network| network.subnets.contains(&subnet));
-    let live_name = || firewall::Device::towards(subnet.hosts().nth(2)?).map(|device| device.name);
+    let current_device_name =
+        || firewall::Device::towards(subnet.hosts().nth(2)?).map(|device| device.name);
     match network {
         Some(network) => {
-            let name = if daemon.is_running() { live_name() } else { None };
+            let name = if daemon.is_running() { current_device_name() } else { None };
             name.unwrap_or_else(|| outside.network_device(&network.name))
         }
         None if setup.is_assumed => outside.network_device("web"),
@@ -86,11 +91,11 @@ fn device_of(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -
     }
 }
 
-/// The rules that were written for the shared link, and the networks that are still on it.
-fn check_shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
+/// Warns of firewall rules that name the single host device that networks shared in older versions, and of networks that still use it.
+fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
     let is_shared = |network: &&Network| {
         let mut subnets = network.subnets.iter();
-        subnets.any(|subnet| device_of(setup, daemon, outside, *subnet) == outside.device)
+        subnets.any(|subnet| host_device_for(setup, daemon, outside, *subnet) == outside.device)
     };
     let names: Vec<_> =
         setup.routed_networks().filter(is_shared).map(|network| &*network.name).collect();
@@ -115,8 +120,7 @@ fn check_shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<C
     checks
 }
 
-/// A warning if a rule blocks a published port that the proxy serves. For a range, both ends are
-/// checked.
+/// Warns if a firewall rule blocks a published port that heddle's userspace proxy serves. For a range, both ends are checked.
 fn check_proxy(report: &Report, setup: &Setup, port: &Port, version: Version) -> Option<Check> {
     let is_ipv4 = version == Version::V4;
     let has_backends = port.backend_subnets.iter().any(|net| net.addr().is_ipv4() == is_ipv4);
@@ -131,7 +135,6 @@ fn check_proxy(report: &Report, setup: &Setup, port: &Port, version: Version) ->
     (outcome != Outcome::Passes).then(|| check_outcome(check, &outcome, traffic, false, ""))
 }
 
-/// Whether a device other than heddle's has an IPv6 address of global scope.
 fn has_global_ipv6(outside: &Outside) -> bool {
     let addresses = fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
     addresses.lines().any(|line| {
@@ -140,13 +143,13 @@ fn has_global_ipv6(outside: &Outside) -> bool {
     })
 }
 
-/// The worst outcome of one subnet's kinds of traffic.
-fn check_forwarding(entries: &[Forwarding], will_allow: bool) -> Check {
+/// Reports the worst firewall verdict among the kinds of traffic that the host forwards for one subnet.
+fn check_forwarding(entries: &[Forwarding], will_add_rules: bool) -> Check {
     let check = Check::new("firewall", entries[0].subnet);
     let outcomes = entries.iter().map(|entry| {
-        (if will_allow { &entry.with_allow_rules } else { &entry.now }, entry.traffic)
+        (if will_add_rules { &entry.with_allow_rules } else { &entry.now }, entry.traffic)
     });
-    // A rule for some containers or ports is not a fault of the subnet.
+    // A rule that may block only some containers or published ports is not reported against the whole subnet.
     let outcomes = outcomes.filter(|(outcome, traffic)| {
         *traffic != Traffic::Published || !matches!(outcome, Outcome::Unknown(_))
     });
@@ -168,7 +171,7 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
         return None;
     }
     let version = Version::of(port.address?);
-    let peers = setup.peers.iter().map(|peer| Some(peer.address)).take(MAX_SOURCES);
+    let peers = setup.peers.iter().map(|peer| Some(peer.address)).take(MAX_EVALUATED_PEERS);
     let sources: Vec<Option<IpAddr>> =
         if setup.peers.is_empty() { vec![None] } else { peers.collect() };
     let evaluate = |from| (report.inbound(version, from, port.protocol(), Some(port.first)), from);
@@ -176,7 +179,7 @@ fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
         sources.into_iter().map(evaluate).max_by_key(|(outcome, _)| severity(outcome))?;
     let source = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
     let (check, traffic) = (Check::new("firewall", port), port.purpose.name());
-    // Without a peer, rules that admit only certain addresses cannot be told from a block.
+    // If no peer address is known, a source allow-list looks like a block, so a block is then only a warning.
     let ok_detail = format!("no IP filter chain blocks incoming {traffic}");
     let traffic = format!("{traffic} from {source}");
     Some(check_outcome(check, &outcome, traffic, from.is_some(), &ok_detail))

@@ -47,7 +47,6 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     [privileges].into_iter().chain(features).chain(check_ipv6(setup)).collect()
 }
 
-/// The names of the capabilities that heddle needs and this process lacks.
 fn missing_capabilities() -> String {
     let sets = rustix::thread::capabilities(None);
     let effective = sets.map_or(CapabilitySet::empty(), |sets| sets.effective);
@@ -67,7 +66,7 @@ fn check_privileges(missing: &str, daemon: &Daemon) -> Check {
     }
 }
 
-/// Only networks of which the host is a member need IPv6 in its stack.
+/// Checks that IPv6 is enabled in the host's kernel. That is needed only if the host itself is attached to an IPv6 network.
 fn check_ipv6(setup: &Setup) -> Option<Check> {
     let has_ipv6 = |network: &&crate::Network| {
         network.includes_host && network.subnets.iter().any(|subnet| subnet.addr().is_ipv6())

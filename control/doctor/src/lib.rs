@@ -41,7 +41,7 @@ pub use report::{Check, Report, Status};
 pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_config, plan};
 pub use spoofing::SpoofingEndpoint;
 
-/// The timeout of every connection and query. They all run concurrently.
+/// The timeout of each TCP connection attempt and DNS query. They all run concurrently.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of heddle on the host.
@@ -49,7 +49,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub enum Daemon {
     /// heddle runs. Carries the results of its peer probes, or the reason that there are none.
     Running(Result<Vec<PathResult>, String>),
-    /// heddle does not run, so the checks probe these paths themselves.
+    /// heddle is not running. Carries the paths to peers, which `heddle doctor` then probes itself.
     Stopped(Vec<Path>),
     /// heddle may be running, but its API is not usable.
     Inaccessible,
@@ -63,7 +63,7 @@ impl Daemon {
 
 /// Runs all checks in the calling thread's network namespace. Fails if the async runtime cannot start.
 pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
-    // Each peer takes a few sockets. One that cannot be opened is reported as a skipped check.
+    // Probing takes a few sockets per peer, so the open file limit is raised. If a socket still cannot be opened, its check is skipped.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -7,7 +7,6 @@ use cluster::{Contact, Health, MemberHealth};
 
 use crate::Check;
 
-/// The largest offset between clocks that count as synchronized.
 const MAX_CLOCK_OFFSET_MS: u64 = 5_000;
 /// Renewal starts 45 days before expiry, so fewer remaining days than this mean that it is failing.
 const MIN_CERTIFICATE_DAYS: i64 = 30;
@@ -62,10 +61,10 @@ fn contacts(members: &[MemberHealth]) -> impl Iterator<Item = (&MemberHealth, Co
 fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check> {
     let fix = |address: IpAddr| format!("set advertise = \"{address}\" in [underlay]");
     let advertised = this_member.address.ip();
-    let is_translated = |seen_as| seen_as != advertised && !is_local(seen_as);
-    let nat_witness = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
+    let is_translated = |seen_as| seen_as != advertised && !is_local_address(seen_as);
+    let member_seeing_nat = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
     let check = Check::new("nat", "this host");
-    let this_host = match nat_witness.filter(|_| is_local(advertised)) {
+    let this_host = match member_seeing_nat.filter(|_| is_local_address(advertised)) {
         Some((member, Contact { seen_as, .. })) => Some(check.fail(
             format!(
                 "behind NAT: {} sees it as {seen_as}, but it advertises {advertised}",
@@ -85,7 +84,7 @@ fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check>
     this_host.into_iter().chain(checks).collect()
 }
 
-fn is_local(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 

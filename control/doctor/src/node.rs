@@ -1,4 +1,4 @@
-//! The host as a node of a cluster and of Docker: the input of those checks, and the check of its disk.
+//! The check of free disk space, and the input of the Docker and cluster membership checks.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Check, docker, membership};
 
-/// Free space below which the state store cannot grow, and below which a warning is given.
+/// The free space below which the check fails, because the state store cannot grow. Below `LOW_THRESHOLD_MIB` it only warns.
 const FULL_THRESHOLD_MIB: u64 = 1;
 const LOW_THRESHOLD_MIB: u64 = 64;
 
-/// The host as a node of a cluster and of Docker. The body of `GET /v1/cluster/health`.
+/// The input of the disk, Docker and cluster membership checks. `GET /v1/cluster/health` returns it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]
@@ -32,13 +32,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// The node of a running daemon, or without `cluster` that of a configuration file.
+    /// Builds the input from the `[host]` settings. `cluster` is the running daemon's cluster health, or `None` if no daemon runs.
     pub fn new(host: &config::Host, cluster: Option<Health>) -> Self {
         let config::Host { state, docker, swarm, swarm_setup, .. } = host.clone();
         Self { state, docker, swarm, swarm_setup, cluster }
     }
 
-    /// Runs the checks; without a daemon, only that of the disk. Fails if the async runtime cannot start.
+    /// Runs the checks. Without a daemon, only disk space is checked. Fails if the async runtime cannot start.
     pub fn check(&self) -> io::Result<Vec<Check>> {
         let mut checks = vec![check_disk(&self.state)];
         if let Some(health) = &self.cluster {

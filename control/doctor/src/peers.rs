@@ -15,7 +15,7 @@ struct ProbeResults<'a> {
     /// The path probes' results by peer name and whether the path is encrypted, or why nothing was probed.
     paths: Result<HashMap<(&'a str, bool), &'a PathResult>, &'a str>,
     /// For each address that answers ICMP echo: whether it also answers requests of the full MTU.
-    echoes: HashMap<IpAddr, bool>,
+    echo_results: HashMap<IpAddr, bool>,
     connections: HashMap<SocketAddr, io::Result<()>>,
     vxlan_port: u16,
     is_running: bool,
@@ -33,11 +33,11 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let connect = |(source, to)| async move { (to, probes::connect(source, to).await) };
     let connections =
         concurrently(cluster_addrs.map(|to| (None, to)).chain(key_addrs).map(connect));
-    let (paths, echoes) = tokio::join!(paths(setup, daemon), echoes(setup, daemon));
+    let (paths, echo_results) = tokio::join!(paths(setup, daemon), echo_results(setup, daemon));
     let paths = paths.as_deref().map_err(String::as_str);
     let results = ProbeResults {
         paths: paths.map(|paths| paths.iter().map(|path| (path.key(), path)).collect()),
-        echoes,
+        echo_results,
         connections: connections.await.into_iter().collect(),
         vxlan_port: setup.vxlan_port,
         is_running: daemon.is_running(),
@@ -58,7 +58,7 @@ async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String
         Daemon::Inaccessible => return Err("probes need access to heddle's API".to_owned()),
         Daemon::Stopped(paths) => paths,
     };
-    // A VNI that heddle allocates is in the state store, which is not read.
+    // Only cleartext overlays with a configured VNI can be probed: allocated VNIs are in the state store, which is not read here.
     let is_usable = |path: &&Path| {
         let overlay = path.network.spec.overlay.as_ref();
         overlay.is_some_and(|overlay| !overlay.encrypted && overlay.vni.is_some())
@@ -73,13 +73,13 @@ async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String
     }
     let local = SocketAddr::new(address, setup.vxlan_port);
     probes::vxlan(local, paths).await.map_err(|error| {
-        let is_taken = error.kind() == ErrorKind::AddrInUse;
-        let hint = if is_taken { "; run as root, or start heddle" } else { "" };
+        let is_port_in_use = error.kind() == ErrorKind::AddrInUse;
+        let hint = if is_port_in_use { "; run as root, or start heddle" } else { "" };
         format!("cannot probe from {local}: {error}{hint}")
     })
 }
 
-/// A program that a stopped heddle has left drops heddle's traffic. It may be on a lower device.
+/// Whether the underlay device, or a device below it, has an XDP program. A program left by a stopped heddle would drop probe replies.
 fn has_xdp_program(setup: &Setup) -> Option<bool> {
     let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
     let mut netlink = Netlink::open().ok()?;
@@ -97,8 +97,9 @@ fn has_xdp_program(setup: &Setup) -> Option<bool> {
     Some(false)
 }
 
-/// A running daemon probes by echo itself. Without `CAP_NET_RAW` there are no answers.
-async fn echoes(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
+/// Pings the peers, unless a daemon runs and does so itself. Returns, for each peer that replies, whether it
+/// also replies to full-MTU requests. The result is empty without `CAP_NET_RAW`.
+async fn echo_results(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
     let ends = setup.underlay.zip(setup.peers.first()).filter(|_| !daemon.is_running());
     let Some((source, first_peer)) = ends else { return HashMap::new() };
     let peers: Vec<_> = setup.peers.iter().map(|peer| peer.address).collect();
@@ -137,7 +138,7 @@ impl ProbeResults<'_> {
         let advice = format!("allow TCP port {} between the hosts", to.port());
         match &self.connections[&to] {
             Ok(()) => check.ok(format!("{to} accepts TCP connections")),
-            Err(error) if probes::is_local(error) => check.skip(error),
+            Err(error) if probes::is_local_resource_error(error) => check.skip(error),
             // Before the first start on this host, the peer may not run heddle yet either.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => check.problem(
                 self.is_running,
@@ -188,7 +189,7 @@ impl ProbeResults<'_> {
         }
     }
 
-    /// Probes in the tunnels are the best evidence; ICMP echo stands in where there are none.
+    /// Checks the path MTU to a peer, from the probes sent through the tunnel or, if there are none, from ICMP echo.
     fn mtu(&self, check: Check, peer: &Peer) -> Check {
         let largest_with = |outcome| {
             let paths =
@@ -212,7 +213,7 @@ impl ProbeResults<'_> {
                 .ok(format!("packets of {mtu} bytes in network `{network}` reach the peer"));
         }
         let daemon_result = peer.path_mtu.map(|_| low_mtu.is_none());
-        match daemon_result.or_else(|| self.echoes.get(&peer.address).copied()) {
+        match daemon_result.or_else(|| self.echo_results.get(&peer.address).copied()) {
             Some(true) => check.ok(format!("ICMP echo of {mtu} bytes passes")),
             Some(false) => check.fail(format!("ICMP echo of {mtu} bytes is lost"), fix),
             None => check.skip("there is no answer to a tunnel probe or to ICMP echo"),
@@ -248,9 +249,9 @@ mod tests {
             PathResult { peer, network, encrypted: false, mtu: 1450, outcome }
         });
         let paths = Ok(path.iter().map(|path| (path.key(), path)).collect());
-        let (echoes, connections) = Default::default();
+        let (echo_results, connections) = Default::default();
         let results =
-            ProbeResults { paths, echoes, connections, vxlan_port: 4789, is_running: true };
+            ProbeResults { paths, echo_results, connections, vxlan_port: 4789, is_running: true };
         results.checks(&peer).iter().map(|check| check.status).collect()
     }
 

@@ -1,4 +1,4 @@
-//! The TCP and UDP ports that heddle uses, and other programs that have them.
+//! The TCP and UDP ports that heddle uses, and conflicts with other programs that have bound them.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -34,9 +34,9 @@ pub struct Port {
     pub first: u16,
     /// The last port.
     pub last: u16,
-    /// Whether it is needed now, rather than by a later overlay, encrypted network or cluster.
+    /// Whether heddle needs the port now. If not, it needs the port only once an overlay, an encrypted network or a cluster is added.
     pub is_required: bool,
-    /// The other program that has the port, and its address.
+    /// The name and local address of another program that has bound the port.
     pub taken_by: Option<String>,
     /// For a published port, the subnets in which the service's backends can have an address.
     #[serde(default)]
@@ -65,13 +65,13 @@ pub enum Purpose {
 /// Sets [`Port::taken_by`] where a process other than the calling one has the port.
 /// `netns` is `host.netns`, where heddle's own VXLAN device is.
 pub fn find_conflicts(ports: &mut [Port], netns: &str) {
-    // In this order, so that a socket which this process opens meanwhile does not count as foreign.
+    // Listeners are read before this process's own sockets, so that one opened in between is not taken for another program's.
     let (listeners, inodes) = (listeners(), own_sockets());
     let (local, foreign): (Vec<_>, Vec<_>) =
         listeners.into_iter().partition(|listener| inodes.contains(&listener.inode));
     let local: HashSet<_> =
         local.iter().map(|local| (local.protocol, local.address.port())).collect();
-    let mut lookups = 0..MAX_OWNER_LOOKUPS;
+    let mut remaining_lookups = 0..MAX_OWNER_LOOKUPS;
     let is_heddle_vxlan =
         |port: &Port| port.purpose == Purpose::Vxlan && has_vxlan_device(netns, port.first);
     for port in ports.iter_mut().filter(|port| !is_heddle_vxlan(port)) {
@@ -80,14 +80,14 @@ pub fn find_conflicts(ports: &mut [Port], netns: &str) {
                 && !is_ipv6_only(listener)
         };
         if let Some(other) = foreign.iter().find(|other| port.collides(other, accepts_ipv4)) {
-            let owner = lookups.next().and_then(|_| other.owner());
+            let owner = remaining_lookups.next().and_then(|_| other.owner());
             let owner = owner.unwrap_or_else(|| "another program or the kernel".to_owned());
             port.taken_by = Some(format!("{owner} at {}", other.address));
         }
     }
 }
 
-/// The ports of a model. An underlay on AF_XDP (`uses_af_xdp`) needs no sockets for tunnels.
+/// The TCP and UDP ports that heddle needs for `model`. An underlay on AF_XDP (`uses_af_xdp`) needs no sockets for tunnels.
 pub(crate) fn used_by(
     config: &Config,
     model: &Model,
@@ -107,8 +107,8 @@ pub(crate) fn used_by(
             add(Purpose::Vxlan, false, socket(underlay.spec.vxlan_port), has_overlay);
             add(Purpose::Esp, false, socket(esp::UDP_PORT), encrypts);
         }
-        let negotiates = model.peers.values().any(|peer| peer.spec.fingerprint.is_some());
-        add(Purpose::KeyExchange, true, socket(config.encryption.port), encrypts && negotiates);
+        let exchanges_keys = model.peers.values().any(|peer| peer.spec.fingerprint.is_some());
+        add(Purpose::KeyExchange, true, socket(config.encryption.port), encrypts && exchanges_keys);
         let cluster = config.cluster.address(underlay.address);
         for is_tcp in [true, false] {
             add(Purpose::Cluster, is_tcp, cluster, is_member || !config.cluster.join.is_empty());
@@ -120,7 +120,7 @@ pub(crate) fn used_by(
             model.networks.get(&service.spec.network).map(|network| &network.spec.subnets);
         let prefixes = subnets.into_iter().flatten().map(|subnet| subnet.prefix);
         let backend_subnets: Vec<_> =
-            prefixes.filter(|net| may_serve(&service.spec, net)).collect();
+            prefixes.filter(|net| may_have_backends_in(&service.spec, net)).collect();
         ports.extend(service.ports.iter().filter_map(|listener| {
             let is_published_here = |published: &config::service::Published| {
                 !published.is_local || service.has_backend_here(model)
@@ -139,15 +139,15 @@ pub(crate) fn used_by(
 }
 
 /// Whether a service's backends can have the IP version of `subnet`.
-fn may_serve(service: &config::Service, subnet: &IpNet) -> bool {
-    let may_have = |backend: &Backend| match backend.place {
+fn may_have_backends_in(service: &config::Service, subnet: &IpNet) -> bool {
+    let may_have_ip_version = |backend: &Backend| match backend.place {
         BackendTarget::Endpoint(_) => true,
         BackendTarget::Address(address, _) => address.is_ipv4() == subnet.addr().is_ipv4(),
     };
-    service.backends.is_empty() || service.backends.iter().any(may_have)
+    service.backends.is_empty() || service.backends.iter().any(may_have_ip_version)
 }
 
-/// One line per port, except that the published ports without a conflict share one.
+/// Returns one check for each port, except that all published ports without a conflict are summarized in a single check.
 pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
     let is_free_published =
         |port: &&Port| port.purpose == Purpose::Published && port.taken_by.is_none();
@@ -158,7 +158,7 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
         let Some(owner) = &port.taken_by else {
             return check.ok(format!("no conflict for {purpose}"));
         };
-        let fix = format!("stop that program, or {}", port.purpose.alternative());
+        let fix = format!("stop that program, or {}", port.purpose.reconfiguration_advice());
         check.problem(port.is_required, format!("needed for {purpose}, but used by {owner}"), fix)
     };
     let count: usize =
@@ -168,7 +168,7 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
 }
 
 impl Port {
-    /// A required TCP port range without a service or a conflict.
+    /// Creates a TCP port range that is required now, belongs to no service and has no known conflict.
     fn new(purpose: Purpose, address: Option<IpAddr>, first: u16, last: u16) -> Self {
         let (service, taken_by, backend_subnets) = Default::default();
         let (is_tcp, is_required) = (true, true);
@@ -189,7 +189,7 @@ impl Port {
         if self.is_tcp { protocol::TCP } else { protocol::UDP }
     }
 
-    /// Whether it is published for other hosts in an IP version.
+    /// Whether this is a published port that other hosts can reach over IPv4 (if `is_ipv4`) or IPv6.
     pub(crate) fn is_exposed(&self, is_ipv4: bool) -> bool {
         self.purpose == Purpose::Published
             && self
@@ -228,7 +228,7 @@ impl Purpose {
         }
     }
 
-    fn alternative(self) -> &'static str {
+    fn reconfiguration_advice(self) -> &'static str {
         match self {
             Self::Vxlan => "set underlay.vxlan_port on all hosts",
             Self::Esp => "set underlay.io = \"af_xdp\"",
@@ -248,7 +248,7 @@ fn own_sockets() -> HashSet<u64> {
     fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().filter_map(inode).collect()
 }
 
-/// The kernel does not list `IPV6_V6ONLY`, but with it the same port of IPv4 can be bound.
+/// Whether an IPv6 listener has `IPV6_V6ONLY`. The kernel does not list the option, so this tries to bind the same port on IPv4.
 fn is_ipv6_only(listener: &Listener) -> bool {
     let address = (Ipv4Addr::LOCALHOST, listener.address.port());
     match listener.protocol {

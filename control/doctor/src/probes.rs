@@ -22,11 +22,11 @@ use crate::TIMEOUT;
 /// Datagrams read per tick, so that a peer's traffic cannot prolong the run.
 const MAX_READS_PER_TICK: usize = 4096;
 const SHORT_ECHO_BYTES: u16 = 64;
-/// Each peer gets echo requests in one of this many ticks.
+/// The number of timer ticks between two rounds of ICMP echo requests to the same peer.
 const ECHO_INTERVAL_TICKS: usize = 50;
 const ECHO_ROUNDS: usize = 4;
 
-/// Connects from `source`, by which the peer knows this host, and closes the connection.
+/// Tests a TCP connection to `to`. It binds to `source`, if given, because the peer identifies this host by that address.
 pub(crate) async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Result<()> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if let Some(source) = source.filter(|source| source.is_ipv4() == to.is_ipv4()) {
@@ -35,7 +35,7 @@ pub(crate) async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Resul
     timeout(TIMEOUT, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?.map(drop)
 }
 
-/// Probes cleartext `paths` as the daemon would, from its address and VXLAN port `local`.
+/// Sends the daemon's VXLAN probes over unencrypted `paths`. `local` is the daemon's underlay address and VXLAN port.
 pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec<PathResult>> {
     let receiver = Receiver::open(local)?;
     let (mut senders, mut by_address) = (HashMap::new(), HashMap::new());
@@ -130,12 +130,12 @@ pub(crate) async fn echo(
     let (socket, token) = (icmp::Socket::open(source)?, u64::from(std::process::id()));
     let (mut answers, mut buffer) = (HashMap::new(), vec![0; icmp::MAX_PACKET_LEN]);
     for tick in 0..ECHO_ROUNDS * ECHO_INTERVAL_TICKS {
-        let is_unconfirmed = |peer: &&IpAddr| answers.get(*peer) != Some(&true);
-        if !peers.iter().any(|peer| is_unconfirmed(&peer)) {
+        let lacks_full_size_reply = |peer: &&IpAddr| answers.get(*peer) != Some(&true);
+        if !peers.iter().any(|peer| lacks_full_size_reply(&peer)) {
             break;
         }
         let due_peers = peers.iter().skip(tick % ECHO_INTERVAL_TICKS).step_by(ECHO_INTERVAL_TICKS);
-        for peer in due_peers.filter(is_unconfirmed) {
+        for peer in due_peers.filter(lacks_full_size_reply) {
             for size in [mtu, SHORT_ECHO_BYTES] {
                 // A request that cannot be sent counts as lost.
                 let _ = socket.send(*peer, Probe { size, identifier: 0, sequence: 0, token });
@@ -155,6 +155,6 @@ pub(crate) async fn echo(
 }
 
 /// Whether an error is about this process's resources, and so says nothing about a path.
-pub(crate) fn is_local(error: &io::Error) -> bool {
+pub(crate) fn is_local_resource_error(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::ADDRNOTAVAIL))
 }

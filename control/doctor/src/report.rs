@@ -54,7 +54,7 @@ impl Report {
 }
 
 impl Check {
-    /// A skipped check without a finding, for one of the methods below to complete.
+    /// Starts a check result, with the status skipped. Complete it with `ok`, `skip`, `warn` or `fail`.
     pub fn new(check: &str, subject: impl Display) -> Self {
         let (check, subject) = (check.to_owned(), escape(subject));
         Self { check, subject, status: Status::Skipped, detail: String::new(), fix: None }
@@ -84,7 +84,6 @@ impl Check {
         Self { status: Status::Warning, ..self.fail(detail, fix) }
     }
 
-    /// A failure if `is_failure`, and otherwise a warning.
     pub(crate) fn problem(self, is_failure: bool, detail: impl Display, fix: impl Display) -> Self {
         if is_failure { self.fail(detail, fix) } else { self.warn(detail, fix) }
     }
@@ -112,8 +111,7 @@ impl Display for Report {
     }
 }
 
-/// Names of processes, devices and firewall chains are foreign text, which must not add lines or
-/// control the terminal.
+/// Escapes control characters, so that names of processes, devices and firewall chains cannot add lines or control the terminal.
 fn escape(text: impl Display) -> String {
     let mut escaped = String::new();
     for character in text.to_string().chars() {
@@ -125,7 +123,7 @@ fn escape(text: impl Display) -> String {
     escaped
 }
 
-/// A longer name does not widen the column.
+/// The maximum width of the report's name column. Longer names overflow it.
 const MAX_NAME_WIDTH: usize = 36;
 
 #[cfg(test)]

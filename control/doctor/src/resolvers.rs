@@ -13,18 +13,17 @@ use crate::{Check, Setup, TIMEOUT, concurrently};
 /// cached and which reveals nothing about the host.
 const QUERY: [u8; 17] = [0x68, 0x64, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 const ATTEMPTS: u32 = 3;
-/// The maximum number of invalid lines in resolv.conf that are reported.
-const MAX_LINES: usize = 16;
+const MAX_REPORTED_LINES: usize = 16;
 
 pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     let network_upstreams = || setup.networks.iter().map(|network| network.upstreams.as_ref());
     let (mut checks, mut servers) = (Vec::new(), Vec::new());
-    // Without networks, the check is for those that are created later.
+    // If no network exists yet, resolv.conf is still checked, because new networks use its servers by default.
     if setup.networks.is_empty() || network_upstreams().any(|upstreams| upstreams.is_none()) {
         let file = || Check::new("resolver", ResolvConf::PATH);
         match ResolvConf::read(ResolvConf::PATH) {
             Ok(conf) => {
-                let lines = conf.unusable.iter().take(MAX_LINES);
+                let lines = conf.unusable.iter().take(MAX_REPORTED_LINES);
                 checks.extend(lines.map(|line| file().warn(line, "correct or remove the line")));
                 servers = conf.servers;
             }
@@ -49,7 +48,7 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     checks
 }
 
-/// Whether a `working` server precedes `server` in every list that has it.
+/// Whether a `working` DNS server precedes `server` in every list of upstream servers that contains `server`.
 fn is_fallback(server: SocketAddr, lists: &[&[SocketAddr]], working: &[SocketAddr]) -> bool {
     lists.iter().filter(|list| list.contains(&server)).all(|list| {
         list.iter().take_while(|other| **other != server).any(|earlier| working.contains(earlier))

@@ -124,7 +124,7 @@ impl Setup {
         Self::build(config, model, devices, false, is_member)
     }
 
-    /// Like [`new`](Self::new), for a running switch, whose underlay may use AF_XDP only for ESP.
+    /// Like [`new`](Self::new), but asks the running switch whether the kernel handles VXLAN, so that AF_XDP carries only ESP.
     pub fn of_switch(
         config: &Config,
         switch: &Switch,
@@ -192,8 +192,7 @@ impl Setup {
         }
     }
 
-    /// The setup that a daemon would have on this host if it started with `model`. Fails if the
-    /// host's routes cannot be listed.
+    /// Predicts the [`Setup`] of a daemon started on this host with `model`. Fails if the host's routes cannot be listed.
     pub fn predicted(
         config: &Config,
         model: &Model,
@@ -224,7 +223,7 @@ impl Setup {
         Ok(setup)
     }
 
-    /// Records the subnets that have a `conflict`.
+    /// Records in [`Network::unrouted`] each subnet that gets no host route, because `conflict` returns something that it overlaps.
     pub fn note_unrouted<'a>(&mut self, conflict: impl Fn(&Candidate) -> Option<&'a Conflict>) {
         let unrouted = |candidate: Candidate| {
             let conflict = conflict(&candidate)?;
@@ -275,17 +274,16 @@ impl Network {
     }
 }
 
-/// The traffic that AF_XDP on the underlay takes before the kernel sees it, with the verb.
-fn describe_bypass(underlay: &Underlay, takes_vxlan: bool) -> String {
+/// A phrase such as "VXLAN, ESP bypass", which lists the traffic that AF_XDP on the underlay receives before the kernel's firewall.
+fn describe_bypass(underlay: &Underlay, vxlan_on_xdp: bool) -> String {
     let kinds =
-        [("VXLAN", takes_vxlan), ("ESP", true), ("published ports", underlay.spec.direct_return)];
+        [("VXLAN", vxlan_on_xdp), ("ESP", true), ("published ports", underlay.spec.direct_return)];
     let kinds: Vec<_> =
         kinds.into_iter().filter_map(|(kind, is_set)| is_set.then_some(kind)).collect();
     format!("{} {}", kinds.join(", "), if kinds.len() == 1 { "bypasses" } else { "bypass" })
 }
 
-/// The configuration for a host without a file: the defaults, with the device of the default route
-/// as the underlay.
+/// The configuration assumed for a host without a configuration file: the defaults, with the default route's device as the underlay.
 pub fn assumed_config() -> Config {
     let with_underlay = || {
         let mut netlink = Netlink::open().ok()?;
@@ -315,12 +313,13 @@ fn peers(config: &Config, model: &Model) -> Vec<Peer> {
     let peer = |peer: &model::Peer| {
         let config::Peer { name, address, fingerprint, .. } = &peer.spec;
         let is_encrypted = !peer.segments.is_disjoint(&encrypted_networks);
-        let negotiates = is_encrypted && fingerprint.is_some() && !static_key_peers.contains(name);
+        let exchanges_keys =
+            is_encrypted && fingerprint.is_some() && !static_key_peers.contains(name);
         Peer {
             name: name.clone(),
             address: *address,
             is_encrypted,
-            key_exchange: negotiates.then(|| SocketAddr::new(*address, config.encryption.port)),
+            key_exchange: exchanges_keys.then(|| SocketAddr::new(*address, config.encryption.port)),
             key_failure: None,
             cluster: None,
             is_alive: None,

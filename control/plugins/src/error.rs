@@ -8,19 +8,12 @@ use thiserror::Error;
 
 /// Why a plug-in cannot start, or cannot be packaged.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The plug-in's state file is unreadable or invalid.
     #[error("cannot read {}: {reason}", path.display())]
-    State {
-        /// The file.
-        path: PathBuf,
-        /// The I/O or JSON error.
-        reason: String,
-    },
-    /// The plug-in's socket cannot be opened.
+    State { path: PathBuf, reason: String },
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// A system call failed on the named file or activity.
     #[error("{0}: {1}")]
     System(String, #[source] io::Error),
 }

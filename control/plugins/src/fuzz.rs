@@ -5,20 +5,20 @@ use std::path::{Path, PathBuf};
 use crate::cni::{self, netavark};
 use crate::docker;
 
-/// The effect of a request that a front end has acknowledged.
+/// The state that a plug-in promises by reporting success for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// This endpoint exists.
     Attached(String),
     /// This endpoint does not exist.
     Detached(String),
-    /// Anything else.
+    /// The request promises nothing about an endpoint.
     Other,
 }
 
 pub(crate) type Outcome = Result<Effect, Box<dyn std::error::Error>>;
 
-/// All front ends of one daemon.
+/// The Docker, CNI and netavark plug-ins, connected to one daemon, for fuzzing.
 pub struct FrontEnds {
     api: PathBuf,
     netns: PathBuf,
@@ -49,7 +49,7 @@ impl FrontEnds {
     }
 }
 
-/// Handles one request without a daemon. The first line of `script` is a Docker plug-in method, `cni`
+/// Fuzz target: handles one plug-in request without a daemon. The first line of `script` is a Docker plug-in method, `cni`
 /// or `netavark`; the rest is the request body.
 ///
 /// # Panics

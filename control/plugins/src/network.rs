@@ -39,8 +39,8 @@ pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
     }
 }
 
-/// Sets `prefer_offload` for a new network with a parent, unless the keys name a mode or other
-/// networks use that parent in another one. Without it, a card with zero-copy would get an XDP program
+/// Sets `prefer_offload` for a new network with a parent device, unless it sets `io` or `ipvlan`, or other
+/// networks use that parent in another I/O mode. Otherwise a NIC with zero-copy would get an XDP program
 /// until the first container starts, and each change resets its link.
 pub(crate) async fn prefer_offload(
     api: &AsyncClient,
@@ -74,8 +74,7 @@ pub(crate) fn security_keys(mut requested: Keys) -> Keys {
     requested
 }
 
-/// Checks an existing network against requested keys of `[[network]]`, and reports the first that
-/// differs.
+/// Checks that an existing network has the requested `[[network]]` settings, and reports the first that differs.
 pub(crate) fn check(network: &Network, requested: &Keys) -> Result<(), Mismatch> {
     let mut actual = network.keys.clone();
     actual.retain(|key, _| !["origin", "gateway_mac", "endpoints"].contains(&key.as_str()));
@@ -91,8 +90,7 @@ pub(crate) fn check(network: &Network, requested: &Keys) -> Result<(), Mismatch>
     })
 }
 
-/// Whether a network has this value for `key`, in any spelling. It may have more subnets and
-/// reserved addresses than are requested.
+/// Whether a network's setting `key` is equivalent to `value`. The network may have more subnets and reserved addresses than requested.
 fn satisfies(network: &Keys, key: &str, value: &Value) -> bool {
     let actual = network.get(key).unwrap_or(&Value::Bool(false));
     if actual == value || *value == "auto" || *value == json!([]) {

@@ -11,7 +11,7 @@ use config::service::{HostPorts, PortRange, PortSyntaxError, host_address};
 /// A container's fixed port mappings. Runtimes send a range as one mapping per port, in any order.
 #[derive(Debug, Default)]
 pub(crate) struct Mappings {
-    /// The first and last container port of each mapping. Only mappings of one group can be joined.
+    /// The first and last container port of each mapping, by [`Group`]. Only mappings in the same group can be merged into a range.
     groups: BTreeMap<Group, Vec<(u32, u32)>>,
 }
 
@@ -19,7 +19,7 @@ pub(crate) struct Mappings {
 type Group = (String, Option<IpAddr>, i32);
 
 impl Mappings {
-    /// Maps `count` ports from `host` on to as many from `container` on.
+    /// Adds a mapping of `count` consecutive host ports, starting at `host`, to container ports starting at `container`.
     pub(crate) fn add(
         &mut self,
         protocol: &str,
@@ -32,7 +32,7 @@ impl Mappings {
         self.groups.entry(group).or_default().push((first, first + u32::from(count.max(1)) - 1));
     }
 
-    /// The fewest ranges that cover the mappings, in an order independent of theirs.
+    /// Merges the mappings into the fewest port ranges. The result does not depend on the order in which they were added.
     pub(crate) fn coalesce(self) -> Result<Vec<HostPort>, PortSyntaxError> {
         let mut ports = Vec::new();
         for ((protocol, address, offset), mut ranges) in self.groups {

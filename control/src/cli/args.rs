@@ -27,9 +27,7 @@ pub(super) struct Arguments {
     pub(super) command: Command,
 }
 
-/// Default for `--api`.
 pub(super) const API: &str = "/run/heddle/heddle.sock";
-/// Default for `--config`.
 pub(super) const CONFIG: &str = "/etc/heddle/heddle.toml";
 
 #[derive(Debug, Subcommand)]

@@ -20,9 +20,7 @@ use super::args::Capture;
 use super::output::stdout_error;
 use super::{Failure, print};
 
-/// The file name for standard output.
 const STDOUT: &str = "-";
-/// Snap length when printing one line per frame.
 const SUMMARY_SNAPLEN: u32 = 128;
 /// Upper bound on a frame's original length, which comes from untrusted input.
 const MAX_FRAME_LEN: u32 = 1 << 18;
@@ -113,8 +111,7 @@ impl BlockSplitter {
         self.bytes.extend_from_slice(chunk);
     }
 
-    /// The next block, if it is complete. Its second word is its length, which heddle writes
-    /// little-endian.
+    /// The next pcapng block, if it is complete. Bytes 4 to 7 of a block hold its length, which heddle writes in little-endian order.
     fn next(&mut self) -> Option<&[u8]> {
         let unread = self.bytes.get(self.next..)?;
         let length = u32::from_le_bytes(*unread.get(4..)?.first_chunk()?);
@@ -135,7 +132,6 @@ struct BlockReader {
     has_statistics: bool,
 }
 
-/// The pcapng block type of a captured frame.
 const ENHANCED_PACKET_BLOCK: [u8; 4] = 6_u32.to_le_bytes();
 
 impl BlockReader {
@@ -186,7 +182,6 @@ impl BlockReader {
     }
 }
 
-/// The name of the port that a frame was captured on.
 fn port_name(parser: &PcapNgParser, frame: &EnhancedPacketBlock<'_>) -> String {
     let options = parser.packet_interface(frame).map_or(&[][..], |i| &i.options);
     let name = options.iter().find_map(|option| match option {

@@ -179,7 +179,6 @@ fn read_backup(file: &Path) -> Result<Backup, Failure> {
     serde_json::from_slice(&text).map_err(bad_json)
 }
 
-/// The used and total counts of each pool.
 fn usage_table(body: &Value) -> Table {
     let columns = [("pool", Align::Left), ("used", Align::Right), ("total", Align::Right)];
     let mut table = Table::new(&columns, "the cluster has no pools");

@@ -30,7 +30,7 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
     let binary = binary.map(absolute).transpose();
     let binary = binary.map_err(|error| Failure::wrong(format!("--binary: {error}")))?;
     let body = client.call(Method::POST, "/v1/upgrade", Some(&json!({ "binary": binary })))?;
-    // Only for upgrades from 713f164, which responds before the new process has revoked outdated flows.
+    // Waits until the new process has revoked outdated offloaded flows. Only release 713f164 responds to the upgrade before that.
     client.call(Method::GET, "/v1/workers", None)?;
     if json {
         return print_json(&body);

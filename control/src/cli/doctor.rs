@@ -31,8 +31,7 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
     }
 }
 
-/// Finds the input of the checks, and adds lines about its source to `checks`. `None` if there is
-/// nothing to check.
+/// Gets the input of the checks from the daemon or a file, and reports its source in `checks`. `None` if there is nothing to check.
 fn gather_input(
     api: &Path,
     file: Option<&Path>,
@@ -80,7 +79,7 @@ fn gather_input(
     Ok(Some((setup.map_err(Failure::of)?, daemon)))
 }
 
-/// Gets the setup and the results of path probes from the daemon at `api`.
+/// Gets the input of the checks, and the results of path probes, from the running daemon at `api`.
 fn query_daemon(
     api: &Path,
     checks: &mut Vec<Check>,

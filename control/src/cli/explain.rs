@@ -13,8 +13,7 @@ use serde_json::json;
 use super::args::Explain;
 use super::{Failure, print, print_json};
 
-/// Explains a packet in the daemon, or offline from a configuration file, which needs no
-/// connection.
+/// Explains a packet in the running daemon or, with `--config`, offline without connecting to it.
 pub(super) fn run(
     connect: impl FnOnce() -> Result<Client, Failure>,
     arguments: Explain,

@@ -229,7 +229,7 @@ fn run_pktgen(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
 }
 
 impl DeviceArgs {
-    /// Runs `work` with open ports, on the generator's core.
+    /// Opens the transmit and receive ports, pins this thread to the generator's core, and runs `work`.
     pub(super) fn with_bench<T>(
         &self,
         source: Source,
@@ -352,7 +352,6 @@ fn parse_vni(text: &str) -> Result<Vni, &'static str> {
     text.parse().ok().and_then(Vni::new).ok_or("expected a number from 1 to 16777215")
 }
 
-/// Parses a rate in frames or in bits.
 fn parse_rate(text: &str) -> Result<Rate, &'static str> {
     let frames =
         text.parse().map(|rate: PacketRate| Rate::Packets(rate.packets_per_second() as f64));
@@ -360,7 +359,6 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
     frames.or_else(bits).map_err(|_| "expected a rate such as 100kpps or 1Gbps")
 }
 
-/// Sizes of frames and their weights.
 type Sizes = Vec<(u16, f64)>;
 
 /// The simple IMIX: seven small frames, four medium ones and a large one.

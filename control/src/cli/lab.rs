@@ -10,7 +10,6 @@ use perf::lab::{self, Cancel, Error, Options, Report};
 use super::args::Lab;
 use super::{Failure, print, print_json};
 
-/// Runs a scenario with this executable on each host and prints the report.
 pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
     let heddle = executable_path()?;
     let cancel = cancel_on_signals()?;

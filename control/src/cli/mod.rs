@@ -47,7 +47,7 @@ pub fn main() -> ExitCode {
 
 /// Like [`main`], with the commit that `--version` prints after the version.
 pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
-    // A runtime runs a link to heddle without arguments. Building the grammar would delay each pod by 5 ms.
+    // A CNI runtime runs heddle without arguments. That case skips clap, whose setup would delay each pod by 5 ms.
     let is_cni = env::args_os().len() == 1 && env::var_os(cni::COMMAND).is_some();
     let arguments = if is_cni {
         Arguments { api: args::API.into(), command: Command::Cni }
@@ -65,7 +65,7 @@ fn parse_arguments(commit: Option<&str>) -> Arguments {
     Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// The command line. netavark runs a link to heddle, and omits the subcommand.
+/// The process's arguments. netavark runs heddle through a link and without the `netavark` subcommand, which is then inserted.
 fn argv() -> Vec<OsString> {
     let mut argv: Vec<OsString> = env::args_os().collect();
     let is_flag = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"-");

@@ -13,12 +13,12 @@ use serde_json::{Map, Value, json};
 pub(super) trait Keys: Args {
     /// The API path of these objects, below `/v1/`.
     const PATH: &'static str;
-    /// The topic that lists them.
+    /// The `heddle show` topic that lists these objects.
     const LIST: Topic;
     /// A key that the API requires, and its default on the command line.
     const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
-    /// The keys that were given, as the API takes them.
+    /// The flags that the user gave, as the JSON body of an API request.
     fn json(&self) -> Map<String, Value>;
 }
 

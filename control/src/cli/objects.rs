@@ -170,7 +170,7 @@ fn submit(
     Ok(())
 }
 
-/// One line with the addresses that the object has, which may have been allocated.
+/// A one-line confirmation of a created or updated object, with its addresses, which the daemon may have allocated.
 fn summary(verb: &str, name: &str, object: &Value) -> String {
     let values = ["address", "vip", "subnets"].iter().flat_map(|key| match &object[key] {
         Value::Array(list) => list.as_slice(),

@@ -27,7 +27,6 @@ pub(super) fn stdout_error(error: &std::io::Error) -> Failure {
     }
 }
 
-/// Prints indented JSON.
 pub(super) fn print_json(value: &impl Serialize) -> Result<(), Failure> {
     print(serde_json::to_string_pretty(value).map_err(Failure::of)?)
 }

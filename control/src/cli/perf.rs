@@ -121,7 +121,7 @@ pub(super) struct Deadlines {
 }
 
 fn parse_table_name(name: &str) -> Result<String, String> {
-    let exists = compare::tables().any(|exists| exists == name);
+    let exists = compare::tables().any(|table| table == name);
     let names = || compare::tables().collect::<Vec<_>>().join(", ");
     if exists { Ok(name.to_owned()) } else { Err(format!("expected one of {}", names())) }
 }
@@ -225,15 +225,17 @@ pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
     measure(run, &options, &output)
 }
 
-/// Measures rate limits and shows the figures; fails if one misses its target.
 pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
     let Limits { quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: Vec::new(), quick };
-    let misses = measure(compare::limits, &options, &output)?;
-    if quick || misses.is_empty() { Ok(()) } else { Err(Failure::failed(misses.join("\n"))) }
+    let missed_targets = measure(compare::limits, &options, &output)?;
+    if quick || missed_targets.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::failed(missed_targets.join("\n")))
+    }
 }
 
-/// Measures how long operations take and prints the report; fails if one misses its target.
 pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
     let Deadlines { groups, quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: groups, quick };
@@ -279,7 +281,6 @@ pub(super) fn chart(report: &Path) -> Result<(), Failure> {
     print(read_report(report)?.ratio_chart().ok_or_else(no_ratio)?)
 }
 
-/// Prints the differences between two reports, and fails on a regression.
 pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
     let diff = Diff::between(&read_report(&arguments.old)?, &read_report(&arguments.new)?);
     if arguments.json { print_json(&diff) } else { print(&diff) }?;
@@ -302,7 +303,6 @@ impl Output {
 }
 
 impl Pipeline {
-    /// Separates the output options from the measurement options.
     fn split(self) -> (Output, Options) {
         let defaults = Options::default();
         let Self { bless, instructions, output, .. } = self;

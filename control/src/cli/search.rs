@@ -76,7 +76,7 @@ pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     arguments.output.show(&document, &document)
 }
 
-/// The figures of one goal. The lower bound is zero if even the lowest rate exceeds the loss ratio.
+/// The reported figures for one target loss ratio. The lower bound is zero if even the lowest rate exceeds that ratio.
 fn figures(loss_ratio: f64, result: Option<Throughput>) -> Vec<Figure> {
     let workload = format!("at most {} % lost", loss_ratio * 100.0);
     let figure = |quantity, per_second: f64| {

@@ -20,20 +20,19 @@ use super::{Failure, print};
 
 /// The file in the state directory that `heddle run` generates.
 const GENERATED_FILE: &str = "default.toml";
-/// Documentation addresses (RFC 5737, RFC 3849), whose route is the default one.
+/// Documentation addresses (RFC 5737, RFC 3849). A route lookup for them finds the host's default route.
 const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
 ];
 /// Exists while systemd is the init system (sd_booted(3)).
 const SYSTEMD_DIRECTORY: &str = "/run/systemd/system";
-/// Lists the ports that the default configuration needs open.
 const OPEN_PORTS_ADVICE: &str =
     "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns the configuration file for `heddle run` without `--config`. It is generated once, so that the network keeps its
-/// subnet, and again only while it has no underlay.
+/// Returns the configuration file for `heddle run` without `--config`. If the host has none, a default file is
+/// generated once, so that its network keeps its subnet. An `[underlay]` table is added later if the file lacks one.
 pub(super) fn default_file() -> Result<PathBuf, Failure> {
     if fs::symlink_metadata(CONFIG).is_ok() {
         return Ok(CONFIG.into());
@@ -74,7 +73,7 @@ pub(super) fn run(pods: &PodNetwork) -> Result<(), Failure> {
     config.host.swarm.as_deref().map_or(Ok(()), wait_for_docker)
 }
 
-/// Writes the configuration file if it has no settings, and adds the pod network to one that this command wrote.
+/// Writes the default configuration if the file is missing or empty, and adds the pod network to a file that `heddle setup` wrote.
 fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
     let path = Path::new(CONFIG);
     let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();

@@ -9,7 +9,7 @@ use plugins::cni::netavark::NETWORK_DIRECTORY;
 
 use super::{Failure, print};
 
-const DROP_IN: &str = "/etc/containers/containers.conf.d/50-heddle.conf";
+const DROP_IN_FILE: &str = "/etc/containers/containers.conf.d/50-heddle.conf";
 const PLUGIN_DIRECTORY: &str = "/etc/heddle/netavark";
 /// Older versions cannot parse `{ append = true }`.
 const MIN_VERSION: (u32, u32) = (4, 8);
@@ -34,13 +34,13 @@ pub(super) fn run() -> Result<(), Failure> {
          # Otherwise Podman binds the ports that heddle is to publish.\n\
          enable_port_reservation = false\n"
     );
-    // The daemon watches it from its start.
+    // Creates Podman's network directory now, so that the daemon can watch it as soon as it starts.
     fs::create_dir_all(NETWORK_DIRECTORY)
         .map_err(|error| Failure::of_file(Path::new(NETWORK_DIRECTORY), error))?;
-    let path = Path::new(DROP_IN);
+    let path = Path::new(DROP_IN_FILE);
     let directory = path.parent().map_or(Ok(()), fs::create_dir_all);
     directory.and_then(|()| fs::write(path, text)).map_err(|e| Failure::of_file(path, e))?;
-    print(format!("wrote {DROP_IN}; Podman has the driver heddle"))
+    print(format!("wrote {DROP_IN_FILE}; Podman has the driver heddle"))
 }
 
 /// The major and minor version in a text such as `podman version 5.4.2`.

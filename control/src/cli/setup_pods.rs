@@ -27,7 +27,7 @@ pub(super) struct PodNetwork {
 }
 
 impl PodNetwork {
-    /// The table that a configuration lacks; empty if it has the network, or if none is requested.
+    /// The `[[network]]` table for the pod network, as TOML; empty if `config` already has that network, or if none is requested.
     pub(super) fn missing_table(&self, config: &Config) -> Result<String, Failure> {
         if self.subnets.is_empty() {
             return Ok(String::new());
@@ -68,7 +68,8 @@ impl PodNetwork {
         link_binary(plugin).map_err(|error| Failure::of_file(plugin, error))?;
         let source = cni::source_path(Path::new(CONFIG));
         if !source.exists() {
-            // containerd 1.6 knows no later version. `portmap`'s rules work with those of kube-proxy, as with flannel.
+            // containerd 1.6 supports no CNI version after 1.0.0. Host ports use `portmap`, as with flannel:
+            // its rules work with kube-proxy's.
             let list = json!({
                 "cniVersion": "1.0.0",
                 "name": NETWORK,

@@ -62,8 +62,7 @@ fn topic_parser() -> impl TypedValueParser<Value = Topic> {
     PossibleValuesParser::new(values).try_map(|name| Topic::named(&name).ok_or("unknown topic"))
 }
 
-/// ANSI escape that moves the cursor to the top left corner.
-const CURSOR_HOME: &str = "\x1b[H";
+const ANSI_CURSOR_HOME: &str = "\x1b[H";
 /// ANSI escapes that erase to the end of the line and to the end of the screen.
 const ERASE: (&str, &str) = ("\x1b[K", "\x1b[J");
 const MIN_WATCH_INTERVAL: Interval = Interval::from_millis(100);
@@ -129,10 +128,9 @@ fn page(title: &str, text: &str, width: usize, height: usize) -> String {
     let lines = [title].into_iter().chain(text.lines().take(shown_lines)).chain(footer.as_deref());
     let truncate = |line: &str| line.chars().take(width).collect::<String>();
     let lines: Vec<String> = lines.map(|line| format!("{}{}", truncate(line), ERASE.0)).collect();
-    format!("{CURSOR_HOME}{}{}", lines.join("\n"), ERASE.1)
+    format!("{ANSI_CURSOR_HOME}{}{}", lines.join("\n"), ERASE.1)
 }
 
-/// Renders an API response as text or as a table.
 fn render(topic: Topic, body: Value) -> Result<Shown, Failure> {
     topic.shown(body).map_err(Failure::version_mismatch)
 }
@@ -150,7 +148,11 @@ mod tests {
         let text = "one two\nthree\nfour\nfive\n";
         let lines = |(width, height)| {
             let page = page("title", text, width, height).replace(ERASE.0, "").replace(ERASE.1, "");
-            page.strip_prefix(CURSOR_HOME).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
+            page.strip_prefix(ANSI_CURSOR_HOME)
+                .unwrap()
+                .lines()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
         };
         assert_eq!(lines((80, 24)), ["title", "one two", "three", "four", "five"]);
         assert_eq!(lines((80, 6)), ["title", "one two", "three", "four", "five"]);

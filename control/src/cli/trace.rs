@@ -7,7 +7,6 @@ use serde_json::Value;
 use super::args::Trace;
 use super::{Failure, print};
 
-/// Prints each packet trace as it arrives.
 pub(super) fn run(client: &Client, arguments: &Trace) -> Result<(), Failure> {
     let mut path = path(&arguments.filter.join(" "));
     path.extend(arguments.count.map(|count| format!("&count={count}")));
@@ -22,7 +21,7 @@ pub(super) fn path(filter: &str) -> String {
     format!("/v1/trace?filter={}", query::encode(filter))
 }
 
-/// The trace in one line of the stream, as text.
+/// Extracts the human-readable packet trace from one JSON line of the API's stream.
 pub(super) fn text(line: &str) -> Option<String> {
     Some(serde_json::from_str::<Value>(line).ok()?["text"].as_str()?.to_owned())
 }

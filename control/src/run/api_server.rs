@@ -41,7 +41,6 @@ impl ApiServer {
         Ok(Self { daemon, stop, task, socket, upgrades })
     }
 
-    /// Stops the API server and shuts the daemon down in the given mode.
     pub(super) async fn close(self, mode: ShutdownMode) -> Result<(), RunError> {
         if mode == ShutdownMode::Detach {
             self.daemon.borrow_mut().switch_mut().remove_devices()?;
@@ -55,7 +54,7 @@ impl ApiServer {
         tracing::info!("stopped");
         match socket {
             Ok(socket) if mode == ShutdownMode::Succeeded => socket.leave(),
-            // Closed last: a client that waits for this may restart with the same state.
+            // The API socket is closed last: a client that waits for it to close may at once start a daemon on the same state directory.
             socket => drop(socket),
         }
         if mode == ShutdownMode::Failed { Err(RunError::Failed) } else { Ok(()) }

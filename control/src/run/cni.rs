@@ -8,26 +8,26 @@ use base::files::write_private;
 use daemon::{Daemon, Unready};
 use serde::Deserialize;
 
-/// Where container runtimes look. They use the first file in lexical order.
+/// The directory in which container runtimes look for CNI configurations. They use the first file in lexical order.
 pub(crate) const DIRECTORY: &str = "/etc/cni/net.d";
 pub(crate) const FILE: &str = "10-heddle.conflist";
 
-/// The configuration list that belongs to a configuration file of heddle.
+/// The path of the CNI configuration list (`.conflist`) next to heddle's configuration file `config`.
 pub(crate) fn source_path(config: &Path) -> PathBuf {
     config.with_extension("conflist")
 }
 
-/// A configuration list that waits for its network.
+/// A CNI configuration list that is installed for the container runtime once its network is ready for pods.
 pub(super) struct CniConfig {
     text: String,
     network: String,
-    /// The state that has been logged and applied.
+    /// The network's readiness when it was last logged and acted on.
     applied: Option<Result<(), Unready>>,
     has_failed: bool,
 }
 
 impl CniConfig {
-    /// Reads the list beside a configuration file, if there is one.
+    /// Reads the CNI configuration list next to heddle's configuration file, if there is one.
     pub(super) fn open(config: &Path) -> Option<Self> {
         #[derive(Deserialize)]
         struct List {
@@ -42,8 +42,8 @@ impl CniConfig {
         result.inspect_err(|error| tracing::error!(%error, "cannot use {}", path.display())).ok()
     }
 
-    /// Follows the state of the network. Only leaving the cluster withdraws the file, because a runtime needs it to
-    /// remove pods too.
+    /// Installs the CNI configuration once the network is ready. It is removed only when the host leaves the
+    /// cluster, because a runtime also needs it to delete pods.
     pub(super) fn reconcile(&mut self, daemon: &Daemon) {
         let state = daemon.check_readiness(&self.network);
         if self.applied.as_ref() == Some(&state) {
@@ -73,7 +73,6 @@ impl CniConfig {
     }
 }
 
-/// Removes the runtime's configuration, if it exists.
 pub(super) fn withdraw() -> io::Result<()> {
     let path = Path::new(DIRECTORY).join(FILE);
     if path.exists() { fs::remove_file(path) } else { Ok(()) }

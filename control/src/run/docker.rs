@@ -14,14 +14,13 @@ use super::RunError;
 
 /// Subdirectory of the state directory that records which services belong to a swarm.
 const SWARM_SERVICES_DIR: &str = "services";
-/// The state subdirectory of the managed plug-in.
 const SWARM_PLUGIN_DIR: &str = "swarm";
 
 /// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
 #[derive(Default)]
 pub(super) struct DockerTasks {
     /// The plug-in socket. The driver serves a duplicate, which does not unlink the path.
-    pub(super) docker: Option<Socket>,
+    pub(super) plugin_socket: Option<Socket>,
     tasks: JoinSet<()>,
 }
 
@@ -44,7 +43,7 @@ impl DockerTasks {
             let plugin = Plugin::open(&host.api, duplicate, &host.state, Scope::Local);
             let plugin = plugin.map_err(|error| RunError::Docker(error.into()))?;
             docker.tasks.spawn_local(plugin.with_engine(host.swarm.as_deref()).serve());
-            docker.docker = Some(socket);
+            docker.plugin_socket = Some(socket);
         }
         if let Some(engine) = &host.swarm {
             let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));

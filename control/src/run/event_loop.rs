@@ -50,7 +50,6 @@ impl Signals {
     }
 }
 
-/// The sources of the control thread's events.
 pub(super) struct EventLoop {
     metrics: Metrics,
     docker: DockerTasks,
@@ -75,14 +74,13 @@ impl EventLoop {
         Ok(Self { metrics, docker, cni, api, signals, sa_batches, cluster_events })
     }
 
-    /// Handles events until a shutdown, then stops the API and the daemon.
     pub(super) async fn run(mut self) -> Result<(), RunError> {
         tell_systemd(&[NotifyState::Ready]);
         // Scripts wait for the line `control::run: ready`.
         tracing::info!(target: "control::run", "ready");
         let mode = self.handle_events().await?;
         if mode == ShutdownMode::Succeeded {
-            self.docker.docker.take().into_iter().for_each(Socket::leave);
+            self.docker.plugin_socket.take().into_iter().for_each(Socket::leave);
         } else {
             tell_systemd(&[NotifyState::Stopping]);
         }
@@ -154,7 +152,7 @@ impl EventLoop {
     /// Does a hot restart. Returns the ID of the new process if it has taken over.
     fn upgrade(&mut self, request: UpgradeRequest) -> Option<u32> {
         let daemon = &mut *self.api.daemon.borrow_mut();
-        let sockets = (self.api.socket.as_fd(), self.docker.docker.as_ref());
+        let sockets = (self.api.socket.as_fd(), self.docker.plugin_socket.as_ref());
         let result = hot_restart::hand_over(daemon, &mut self.sa_batches, sockets, request.binary);
         if let Err(error) = &result {
             tracing::error!(%error, "upgrade failed; this process keeps running");
@@ -193,7 +191,7 @@ async fn next_path_change(prober: Option<Rc<Prober>>) -> PathChange {
     }
 }
 
-/// Waits until a convergence probe arrives or one is due to be sent.
+/// Waits until a probe that measures how soon a new endpoint is reachable from other hosts arrives, or one is `due` to be sent.
 async fn next_probe(received: &Notify, due: Option<std::time::Instant>) {
     match due {
         Some(due) => _ = timeout_at(due.into(), received.notified()).await,

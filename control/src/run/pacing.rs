@@ -1,5 +1,5 @@
-//! Decides whether the control thread reconciles five times a second, or only with its housekeeping.
-//! Wake-ups are most of an idle process's CPU time.
+//! Decides whether the control thread reconciles devices five times a second or, while the switch is idle,
+//! only once a second. Wake-ups are most of an idle process's CPU time.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -49,8 +49,7 @@ impl Pacing {
     }
 }
 
-/// A netlink monitor, and a duplicate of its socket for readiness: tokio has no type for netlink
-/// sockets.
+/// Opens a netlink monitor. Its socket is duplicated as a `UdpSocket` to await readiness, because tokio has no netlink socket type.
 fn open_monitor() -> Option<(Monitor, UdpSocket)> {
     let monitor = Monitor::open().ok()?;
     let socket = UdpSocket::from_std(monitor.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
@@ -62,11 +61,11 @@ async fn watch_host(mut monitor: Monitor, socket: UdpSocket, changes: Arc<Notify
         events if events.is_empty() => Err(io::ErrorKind::WouldBlock.into()),
         events => Ok(events),
     };
-    // An overflow of the socket's buffer is an error event. This ends only with the runtime.
+    // An overflow of the socket's buffer is reported as error readiness. The loop ends only when the runtime shuts down.
     while let Ok(mut events) =
         socket.async_io(Interest::READABLE | Interest::ERROR, &mut take_events).await
     {
-        // Neighbours change state all the time. The ports that depend on them are polled.
+        // Neighbour (ARP and ND) events are too frequent to count as changes. Ports that depend on neighbours are polled instead.
         if let RouteEvents::Of(changes) = &mut events {
             changes.neighbors.clear();
         }

@@ -6,7 +6,7 @@ use daemon::Daemon;
 use doctor::SpoofingEndpoint;
 use plugins::docker::container_names;
 
-/// Logs new findings from a task of their own, because Docker is asked for the containers' names.
+/// Logs the endpoints newly caught by anti-spoofing. That runs in a separate task, because it asks Docker for the containers' names.
 pub(super) fn log_findings(daemon: &mut Daemon) {
     let findings = daemon.switch_mut().spoofing.take_unreported();
     if findings.is_empty() {

@@ -1,4 +1,4 @@
-//! A container's static addresses, from the three places where runtimes put them.
+//! A container's static IP and MAC addresses, which a runtime passes in `runtimeConfig`, `args.cni` or `CNI_ARGS`.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,6 @@ use serde::Deserialize;
 
 use super::request::Config;
 
-/// The IP addresses and the MAC address that a runtime asks for.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct StaticAddresses {
@@ -27,12 +26,12 @@ impl StaticAddresses {
         let args = args.map(Option::<Self>::deserialize).transpose();
         let args = args.inspect_err(|error| tracing::warn!(%error, "ignoring args.cni"));
         let args = args.unwrap_or_default().flatten().unwrap_or_default();
-        capabilities.or(args.usable(subnets)).or(Self::parse(variable).usable(subnets))
+        capabilities.or(args.only_usable(subnets)).or(Self::parse(variable).only_usable(subnets))
     }
 
     /// Drops the addresses that a network with these subnets cannot have, with a warning. Unlike
     /// capabilities, arguments are optional, and may be meant for another network of the container.
-    fn usable(mut self, subnets: &[IpNet]) -> Self {
+    fn only_usable(mut self, subnets: &[IpNet]) -> Self {
         let is_in_network = |text: &str| {
             let address =
                 text.parse::<IpAddr>().or_else(|_| text.parse().map(|net: IpNet| net.addr()));

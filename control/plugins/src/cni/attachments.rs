@@ -13,7 +13,7 @@ use super::error::{Code, Result};
 use super::ipam::Ip;
 use crate::{network, publish};
 
-/// A blocking client for one daemon's attachments.
+/// A blocking API client that attaches containers to networks and detaches them.
 #[derive(Debug)]
 pub(super) struct Attachments {
     client: Client,
@@ -62,7 +62,6 @@ impl Attachments {
         Ok(existing)
     }
 
-    /// Makes one API request.
     pub(super) fn call<T>(
         &self,
         request: impl AsyncFnOnce(&AsyncClient) -> Result<T, client::Error>,
@@ -70,7 +69,7 @@ impl Attachments {
         Ok(self.client.block_on(request(self.client.heddle()))?)
     }
 
-    /// Creates an endpoint that is served. On failure, nothing of it remains.
+    /// Creates an endpoint, and fails unless the switch could open its device. On failure, the endpoint is removed again.
     pub(super) fn attach(&self, spec: &EndpointSpec<'_>) -> Result<Endpoint> {
         // A stale endpoint may have this name, for example from before a reboot.
         self.detach(spec.name)?;
@@ -79,7 +78,6 @@ impl Attachments {
         result.inspect_err(|_| _ = self.detach(spec.name))
     }
 
-    /// Creates a service for each of an endpoint's published ports.
     pub(super) fn publish(&self, network: &str, name: &str, ports: Vec<HostPort>) -> Result<()> {
         self.call(async |api| {
             if !ports.is_empty() && publish::is_ignored(api.network(network).await?, name) {
@@ -100,8 +98,7 @@ impl Attachments {
         })
     }
 
-    /// Removes the endpoints with this name prefix whose namespaces are gone. Containers from before
-    /// a reboot get no teardown.
+    /// Removes the endpoints with this name prefix whose namespaces are gone: runtimes send no teardown for containers lost in a reboot.
     pub(super) fn remove_stale(&self, prefix: &str) -> Result<()> {
         let ports = self.call(AsyncClient::ports)?;
         let is_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
@@ -110,7 +107,7 @@ impl Attachments {
         stale_ports.try_for_each(|port| self.detach(&port.name))
     }
 
-    /// Fails, with the daemon's reason, unless the endpoint is served.
+    /// Fails, with the daemon's reason, unless the switch is forwarding the endpoint's frames.
     pub(super) fn check(&self, name: &str) -> Result<()> {
         let ports = self.call(AsyncClient::ports)?;
         let message = match ports.into_iter().find(|port| port.name == name) {
@@ -122,8 +119,7 @@ impl Attachments {
     }
 }
 
-/// Sets a network's subnets and gateways from these addresses, unless its keys name them. Without
-/// subnets, the cluster allocates one.
+/// Sets a network's subnets and gateways from IPAM addresses, unless they are configured. If `ips` is empty, the cluster allocates a subnet.
 pub(super) fn set_subnets(network: &mut Keys, ips: &[Ip]) {
     if ips.is_empty() {
         return;
@@ -133,12 +129,11 @@ pub(super) fn set_subnets(network: &mut Keys, ips: &[Ip]) {
     network::set_gateways(network, &ips.iter().filter_map(|ip| ip.gateway).collect::<Vec<_>>());
 }
 
-/// A runtime's port mapping: the protocol, the host address, the first host and container port, and
-/// the number of ports.
+/// A runtime's port mapping: protocol, host address, (first host port, first container port) and number of ports.
 pub(super) type Mapping<'m> = (&'m str, &'m str, (u16, u16), u16);
 
 /// The ports and ranges to publish for a runtime's mappings.
-pub(super) fn published<'m>(
+pub(super) fn ports_to_publish<'m>(
     runtime_mappings: impl Iterator<Item = Mapping<'m>>,
 ) -> Result<Vec<HostPort>> {
     let syntax_error =

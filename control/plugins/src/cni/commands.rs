@@ -11,7 +11,7 @@ use super::dhcp;
 use super::error::{CniError, Code, Result};
 use super::ipam::{self, IpamResult, Route};
 use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS};
-use super::result::{Attached, Interface, IpConfig, entries};
+use super::result::{ContainerSettings, Interface, IpConfig, entries};
 use super::sandbox::Sandbox;
 use crate::network::security_keys;
 
@@ -37,7 +37,7 @@ pub(super) fn delete(request: &Request) -> Result<()> {
     let (client, name) = (Attachments::at(&request.api)?, request.endpoint()?);
     let release = || ipam::delegate(request, "DEL").map(drop);
     if request.uses_dhcp() {
-        // The lease is released through the device.
+        // The DHCP release is sent through the container's device, so it must precede the device's removal.
         return release().and(client.detach(&name));
     }
     client.detach(&name).and_then(|()| release())
@@ -105,7 +105,7 @@ fn sandbox(request: &Request) -> Result<Sandbox> {
     Ok(Sandbox::new(request.variable("CNI_NETNS")?, request.variable("CNI_IFNAME")?))
 }
 
-/// The addresses that a result has for a container's device.
+/// The addresses that a CNI result lists for the container's device.
 fn expected_addresses(sandbox: &Sandbox, result: &Keys) -> impl Iterator<Item = IpNet> {
     let interfaces = entries::<Interface>(result, "interfaces");
     let is_on_device = move |ip: &IpConfig| {
@@ -125,7 +125,7 @@ fn attach(
     let options = &request.config.runtime_config;
     let mappings = options.port_mappings.iter().flatten();
     let ports =
-        attachments::published(mappings.map(|port| {
+        attachments::ports_to_publish(mappings.map(|port| {
             (&*port.protocol, &*port.host_ip, (port.host_port, port.container_port), 1)
         }))?;
     let (keys, required) = (network(request, &allocation), security_keys(request.network()));
@@ -161,8 +161,8 @@ fn attach(
         (network, client.attach(&spec)?, allocation)
     };
     client.publish(&network.name, &name, ports)?;
-    let settings = Attached::new(&endpoint, &network, &allocation);
-    // heddle sets default routes and no others.
+    let settings = ContainerSettings::new(&endpoint, &network, &allocation);
+    // The daemon installs only default routes in the container, so the plug-in adds the others.
     let extra_routes = settings.routes.iter().filter(|route| route.dst.prefix_len() > 0);
     let mtu = sandbox.add_routes(&extra_routes.copied().collect::<Vec<_>>())?;
     let (name, netns) = (sandbox.device.clone(), sandbox.netns.clone());
@@ -174,7 +174,7 @@ fn destinations(result: &Keys) -> impl Iterator<Item = IpNet> {
     entries::<Route>(result, "routes").into_iter().flatten().map(|route| route.dst)
 }
 
-/// The keys for creating the network. Subnets and gateways default to those of the IPAM result.
+/// The settings for creating the network. Subnets and gateways default to those of the IPAM result.
 pub(super) fn network(request: &Request, allocation: &IpamResult) -> Keys {
     let mut network = request.network();
     attachments::set_subnets(&mut network, &allocation.ips);

@@ -1,5 +1,5 @@
-//! ADD with the IPAM plug-in `dhcp`. It needs the container's device, and renews the lease by it, so the
-//! endpoint is created without addresses and gets them afterwards.
+//! CNI ADD with the IPAM plug-in `dhcp`. That plug-in gets and renews the lease through the container's
+//! device, so the endpoint is first created without addresses, and is given the leased ones afterwards.
 
 use client::objects::{Endpoint, EndpointSpec, Keys, Network};
 use serde_json::json;
@@ -16,7 +16,7 @@ pub(super) fn attach(
     mut network: Network,
     spec: EndpointSpec<'_>,
 ) -> Result<(Network, Endpoint, IpamResult)> {
-    // The default MAC address would change with the first IPv4 address.
+    // The MAC address is set explicitly: the default derives from the IPv4 address, and would change when the lease is applied.
     let derived_mac = config::derive_mac([], spec.name, 0).to_string();
     let mac = spec.mac.or(Some(&derived_mac));
     let spec = EndpointSpec { mac, allocate: Some(false), ..spec };
@@ -32,7 +32,7 @@ pub(super) fn attach(
     })
 }
 
-/// The keys that give a network the subnets and the router of a lease, as far as it lacks them.
+/// A patch that adds the subnets and the router of a DHCP lease to a network, if the network lacks them.
 fn lease_patch(network: &Network, leased: &[Ip]) -> Keys {
     let mut patch = Keys::new();
     let subnets = leased.iter().map(|ip| ip.address.trunc());

@@ -37,7 +37,7 @@ pub(super) struct Route {
     pub(super) gw: Option<IpAddr>,
 }
 
-/// The error object of a failed plug-in.
+/// The error object that a failed IPAM plug-in prints.
 #[derive(Debug, Default, Deserialize)]
 struct Failure {
     code: Option<u64>,

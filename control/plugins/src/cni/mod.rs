@@ -52,7 +52,7 @@ fn input() -> Result<String> {
     Ok(text)
 }
 
-/// Processes a configuration as far as is possible without a daemon or a container.
+/// For fuzzing: parses and validates a CNI configuration, without contacting a daemon or entering a container.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let request = Request::read(Path::new("/"), text)?;
@@ -61,12 +61,13 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     arguments::StaticAddresses::of(&request.config, "", &[]);
     let ipam = ipam::IpamResult::default();
     let network = client::objects::Network::from_keys(commands::network(&request, &ipam));
-    let attached = result::Attached::new(&Default::default(), &network.unwrap_or_default(), &ipam);
+    let attached =
+        result::ContainerSettings::new(&Default::default(), &network.unwrap_or_default(), &ipam);
     attached.result(&request, result::Interface::default());
     Ok(())
 }
 
-/// Runs a command for the device `eth0` of one container. It uses no other socket and no IPAM plug-in.
+/// For fuzzing: runs a CNI command for `eth0` of a fixed container. The input cannot select another API socket or an IPAM plug-in.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz(command: &str, [api, netns]: [&Path; 2], text: &str) -> crate::fuzz::Outcome {
     use crate::fuzz::Effect;
@@ -85,7 +86,7 @@ pub(crate) fn fuzz(command: &str, [api, netns]: [&Path; 2], text: &str) -> crate
 
 fn dispatch(api: &Path, text: &str) -> Result<Value> {
     let command = env::var(COMMAND).ok().filter(|command| !command.is_empty());
-    let command = command.ok_or_else(|| request::not_set(COMMAND))?;
+    let command = command.ok_or_else(|| request::missing_variable_error(COMMAND))?;
     if command == "VERSION" {
         return Ok(json!({ "cniVersion": version(text), "supportedVersions": VERSIONS }));
     }

@@ -22,7 +22,7 @@ use super::attachments::{self, Attachments};
 use super::error::{Code, Result};
 use super::input;
 use super::ipam::{Ip, IpamResult};
-use super::result::{self, Attached};
+use super::result::{self, ContainerSettings};
 use super::sandbox::Sandbox;
 use super::static_routes::{self, StaticRoute};
 use crate::network::security_keys;
@@ -105,7 +105,7 @@ struct NetworkOptions {
 
 /// The maximum number of published ports or ranges per container; each is a service.
 const MAX_PORTS: usize = 4_096;
-/// The domain under which Podman's own networks have their names.
+/// The DNS search domain that Podman uses for container names in its built-in networks.
 const SEARCH_DOMAIN: &str = "dns.podman";
 
 /// Runs a netavark command against the daemon at `api`, unless the network's option `api` names
@@ -127,7 +127,7 @@ fn read<T: DeserializeOwned>(text: &str) -> Result<T> {
     serde_json::from_str(text).map_err(decode_error)
 }
 
-/// Processes a container as far as is possible without a daemon.
+/// For fuzzing: parses and validates netavark's description of a container, without contacting a daemon.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let container: Container = read(text)?;
@@ -136,7 +136,7 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Runs `setup`, or else `teardown`. It uses no other socket.
+/// For fuzzing: runs `setup` if `is_setup`, and otherwise `teardown`. The input cannot select another API socket.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crate::fuzz::Outcome {
     use crate::fuzz::Effect;
@@ -224,7 +224,7 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     }
     let sandbox = Sandbox::new(netns.to_owned(), options.interface_name.clone());
     static_routes::install(&sandbox, container.network.routes.as_deref().unwrap_or_default());
-    let settings = Attached::new(&endpoint, &network, &IpamResult::default());
+    let settings = ContainerSettings::new(&endpoint, &network, &IpamResult::default());
     let subnets =
         settings.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
     let device = json!({ "mac_address": settings.mac, "subnets": subnets.collect::<Vec<_>>() });
@@ -247,7 +247,7 @@ fn teardown(api: &Path, container: &Container) -> Result<Value> {
     Ok(Value::Null)
 }
 
-/// Podman's domain, and those of the host, which Podman omits if a network names any.
+/// The container's DNS search domains: `dns.podman` and the host's. Podman omits the host's domains once a network supplies any.
 fn search_domains() -> Vec<String> {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let host_domains = text.lines().rev().find_map(|line| line.strip_prefix("search"));
@@ -258,7 +258,7 @@ fn search_domains() -> Vec<String> {
 }
 
 impl Container {
-    /// Its DNS names. The first is that of the container or pod.
+    /// The container's DNS names, starting with the name of the container or pod.
     fn aliases(&self) -> Vec<&str> {
         let mut others = BTreeSet::from_iter(self.network_options.aliases.iter().flatten());
         others.remove(&self.container_name);
@@ -273,7 +273,7 @@ impl Container {
 
     fn ports(&self) -> Result<Vec<HostPort>> {
         let mappings = self.port_mappings.iter().flatten();
-        let host_ports = attachments::published(mappings.flat_map(|mapping| {
+        let host_ports = attachments::ports_to_publish(mappings.flat_map(|mapping| {
             let ports = (mapping.host_port, mapping.container_port);
             let protocols = mapping.protocol.split(',');
             protocols.map(move |protocol| (protocol, &*mapping.host_ip, ports, mapping.range))
@@ -292,13 +292,13 @@ impl Network {
         self.subnets.iter().flatten().map(|subnet| subnet.subnet).collect()
     }
 
-    /// False with `--ipam-driver none` or `dhcp`.
+    /// Whether containers are to get addresses from heddle; false with `--ipam-driver none` or `dhcp`.
     fn wants_addresses(&self) -> bool {
         let driver = self.ipam_options.as_ref().and_then(|options| options.get("driver"));
         driver.is_none_or(|driver| ["", "host-local"].contains(&driver.as_str()))
     }
 
-    /// `keys` with a generated subnet, if `--ipv6` lacks one and the network is local.
+    /// Adds a generated IPv6 subnet to `keys` if `--ipv6` was given without one and the network is host-local; otherwise `None`.
     fn with_ipv6_subnet(&self, keys: &Keys) -> Option<Keys> {
         let subnets = keys.get("subnets").map(Vec::<IpNet>::deserialize);
         let mut subnets = subnets.transpose().ok()?.unwrap_or_default();
@@ -320,7 +320,7 @@ impl Network {
         IpNet::new_assert(Ipv6Addr::from(octets).into(), 64)
     }
 
-    /// The API socket, and the requested keys of `[[network]]`.
+    /// Returns the API socket's path, and the `[[network]]` settings that Podman's network options request.
     fn requested(&self, api: &Path) -> Result<(PathBuf, Keys)> {
         let subnets = || self.subnets.iter().flatten();
         if subnets().any(|subnet| subnet.lease_range.is_some()) {
@@ -343,7 +343,7 @@ impl Network {
     }
 }
 
-/// Whether a network ends at this host. Otherwise its subnets have to match those of a LAN or of other hosts.
+/// Whether a network exists only on this host. The subnets of any other network must match those of a LAN or of other hosts.
 fn is_local(keys: &Keys) -> bool {
     keys["driver"] == "bridge" && !keys.contains_key("parent")
 }
@@ -352,7 +352,6 @@ fn has_ipv6(subnets: &[IpNet]) -> bool {
     subnets.iter().any(|subnet| subnet.addr().is_ipv6())
 }
 
-/// The keys for creating the network.
 fn with_default_driver(mut requested: Keys) -> Keys {
     requested.entry("driver").or_insert_with(|| "bridge".into());
     requested

@@ -98,12 +98,11 @@ pub(super) struct Bandwidth {
     egress_burst: u64,
 }
 
-/// Burst sizes that a user chose. Kubernetes has only rates, and containerd and CRI-O fill in
-/// bursts of half a gigabyte or more.
-const EXPLICIT_BURSTS: Range<u64> = 1..u32::MAX as u64;
+/// The range of burst sizes, in bits, that count as set by the user. Kubernetes specifies only rates, and
+/// containerd and CRI-O fill in bursts of half a gigabyte or more.
+const EXPLICIT_BURST_BITS: Range<u64> = 1..u32::MAX as u64;
 
 impl Bandwidth {
-    /// The limits by direction.
     pub(super) fn limits(&self) -> BTreeMap<&'static str, RateLimit> {
         let directions = [
             ("ingress", self.ingress_rate, self.ingress_burst),
@@ -112,7 +111,7 @@ impl Bandwidth {
         let limited_directions = directions.into_iter().filter(|(_, rate, _)| *rate > 0);
         let limits = limited_directions.map(|(direction, rate, burst)| {
             let burst =
-                EXPLICIT_BURSTS.contains(&burst).then(|| Size(burst.div_ceil(8)).to_string());
+                EXPLICIT_BURST_BITS.contains(&burst).then(|| Size(burst.div_ceil(8)).to_string());
             (direction, RateLimit { rate: BitRate(rate).to_string(), burst })
         });
         limits.collect()
@@ -139,8 +138,8 @@ struct Attachment {
 
 /// CNI keys that do not belong to the network; `[outside]` configures masquerading.
 const IGNORED_KEYS: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
-/// The keys of `dns` that belong to the network. The others are for the runtime.
-pub(super) const NETWORK_DNS: [&str; 2] = ["loopback", "upstreams"];
+/// The keys of the CNI `dns` object that configure heddle's network. All other keys are returned to the runtime.
+pub(super) const NETWORK_DNS_KEYS: [&str; 2] = ["loopback", "upstreams"];
 /// The prefix of keys that runtimes add to the configuration.
 const RUNTIME_PREFIX: &str = "cni.dev/";
 pub(super) const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
@@ -170,7 +169,7 @@ impl Request {
 
     /// A required environment variable.
     pub(super) fn variable(&self, name: &str) -> Result<String> {
-        self.variables.get(name).cloned().ok_or_else(|| not_set(name))
+        self.variables.get(name).cloned().ok_or_else(|| missing_variable_error(name))
     }
 
     pub(super) fn endpoint(&self) -> Result<String> {
@@ -178,7 +177,6 @@ impl Request {
         Ok(attachments::name(NAME_PREFIX, &container, &device))
     }
 
-    /// Rejects unknown keys and capabilities.
     pub(super) fn reject_unknown(&self) -> Result<()> {
         let network = self.network();
         if let Some((key, value)) = network.iter().find(|(key, _)| !NETWORK.has(key)) {
@@ -198,12 +196,11 @@ impl Request {
         Err(Code::UnsupportedField.error(message))
     }
 
-    /// The IPAM plug-in, if one is configured.
     pub(super) fn ipam(&self) -> Option<&str> {
         Some(&*self.config.ipam.plugin).filter(|plugin| !plugin.is_empty())
     }
 
-    /// Whether the IPAM plug-in uses the container's device.
+    /// Whether the IPAM plug-in is `dhcp`, which needs the container's device to exist before it runs.
     pub(super) fn uses_dhcp(&self) -> bool {
         self.ipam() == Some("dhcp")
     }
@@ -228,7 +225,7 @@ impl Request {
         network.insert("name".to_owned(), self.config.name.clone().into());
         network.entry("driver").or_insert_with(|| "bridge".into());
         let mut dns = self.config.dns.clone();
-        dns.retain(|key, _| NETWORK_DNS.contains(&key.as_str()));
+        dns.retain(|key, _| NETWORK_DNS_KEYS.contains(&key.as_str()));
         if !dns.is_empty() {
             network.insert("dns".to_owned(), dns.into());
         }
@@ -259,16 +256,14 @@ pub(super) fn check_variables(command: &str) -> Result<()> {
     Err(Code::InvalidEnvironment.error(errors.join(", ")))
 }
 
-/// Whether `text` is a valid container ID or network name.
 fn is_identifier(text: &str) -> bool {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.bytes().all(is_valid)
 }
 
-/// The prefix of the names of CNI endpoints.
 pub(super) const NAME_PREFIX: &str = "cni";
 
-pub(super) fn not_set(name: &str) -> CniError {
+pub(super) fn missing_variable_error(name: &str) -> CniError {
     Code::InvalidEnvironment.error(format!("{name} is not set"))
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::ipam::{Ip, IpamResult, Route};
-use super::request::{NETWORK_DNS, Request, Resolver};
+use super::request::{NETWORK_DNS_KEYS, Request, Resolver};
 
 /// An entry of a result's `interfaces`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -44,18 +44,17 @@ pub(super) fn entries<T: DeserializeOwned>(
     entries.map(|entry| T::deserialize(entry).ok()).collect()
 }
 
-/// The network settings of an attached container.
 #[derive(Debug)]
-pub(super) struct Attached {
+pub(super) struct ContainerSettings {
     pub(super) mac: Option<String>,
     pub(super) ips: Vec<Ip>,
     pub(super) routes: Vec<Route>,
-    /// heddle's own addresses.
+    /// heddle's gateway addresses in the network.
     pub(super) gateways: Vec<IpAddr>,
     dns: Map<String, Value>,
 }
 
-impl Attached {
+impl ContainerSettings {
     /// Combines an endpoint, its network and the IPAM plug-in's result.
     pub(super) fn new(endpoint: &Endpoint, network: &Network, ipam: &IpamResult) -> Self {
         let hops = network.next_hops();
@@ -89,20 +88,19 @@ impl Attached {
         });
         let ips = ips.collect();
         let device = Interface { mac: self.mac.clone(), ..device };
-        extend(&mut result["interfaces"], vec![json!(device)]);
-        extend(&mut result["ips"], ips);
-        extend(&mut result["routes"], self.routes.iter().map(|route| json!(route)).collect());
+        append_all(&mut result["interfaces"], vec![json!(device)]);
+        append_all(&mut result["ips"], ips);
+        append_all(&mut result["routes"], self.routes.iter().map(|route| json!(route)).collect());
         result["dns"] = self.dns(request).into();
         result["cniVersion"] = version.as_str().into();
         result
     }
 
-    /// DNS settings: the container's override the network's. The default servers are heddle's
-    /// gateways.
+    /// The result's DNS settings. The container's settings override the network's, and the servers default to heddle's gateways.
     fn dns(&self, request: &Request) -> Map<String, Value> {
         let mut dns = self.dns.clone();
         dns.extend(request.config.dns.clone());
-        dns.retain(|key, _| !NETWORK_DNS.contains(&key.as_str()));
+        dns.retain(|key, _| !NETWORK_DNS_KEYS.contains(&key.as_str()));
         if let Some(Resolver { servers, searches, options }) = &request.config.runtime_config.dns {
             dns.extend(servers.as_ref().map(|list| ("nameservers".to_owned(), json!(list))));
             dns.extend(searches.as_ref().map(|list| ("search".to_owned(), json!(list))));
@@ -123,7 +121,7 @@ pub(super) fn ips(addresses: &[IpNet], network: &Network) -> Vec<Ip> {
     addresses.iter().copied().map(ip).collect()
 }
 
-fn extend(list: &mut Value, entries: Vec<Value>) {
+fn append_all(list: &mut Value, entries: Vec<Value>) {
     match list {
         Value::Array(list) => list.extend(entries),
         other => *other = entries.into(),
@@ -161,7 +159,7 @@ mod tests {
         let endpoint = Endpoint::deserialize(endpoint).unwrap();
         let device =
             Interface { name: "eth0".into(), sandbox: "/ns".into(), ..Interface::default() };
-        let attached = Attached::new(&endpoint, &network, &IpamResult::default());
+        let attached = ContainerSettings::new(&endpoint, &network, &IpamResult::default());
         let eth0 = json!({ "name": "eth0", "mac": "02:42:0a:42:00:02", "sandbox": "/ns" });
         let ip = json!({
             "version": "4", "address": "10.66.0.2/24", "gateway": "10.66.0.9", "interface": 1,

@@ -9,12 +9,11 @@ use netdev::netns::Netns;
 use super::error::{Code, Result};
 use super::ipam::Route;
 
-/// A container's namespace path and device name.
 #[derive(Debug)]
 pub(super) struct Sandbox {
     pub(super) netns: String,
     pub(super) device: String,
-    /// A socket in the namespace, which is opened on first use.
+    /// A netlink socket in the container's namespace, opened on first use.
     netlink: RefCell<Option<Netlink>>,
 }
 

@@ -16,7 +16,7 @@ pub(super) struct StaticRoute {
     metric: Option<u32>,
 }
 
-/// Adds routes to a container. Of several to one destination, that with the lowest metric remains.
+/// Adds routes to a container. If several have the same destination, the route with the lowest metric wins.
 pub(super) fn install(sandbox: &Sandbox, routes: &[StaticRoute]) {
     let mut routes: Vec<_> = routes.iter().collect();
     routes.sort_by_key(|route| Reverse(route.metric));

@@ -10,24 +10,24 @@ use hyper::Method;
 use serde_json::json;
 
 use super::driver::{Driver, object_name};
-use super::engine::{Engine, EngineError, within};
+use super::engine::{Engine, EngineError, with_timeout};
 use super::engine_objects::{ContainerDetails, ContainerEndpoint, Event};
 use super::options::ALIASES_OPTION;
 use super::services::SyncError;
 
-/// The label of a container with further aliases, separated by commas.
+/// The container label that lists additional DNS aliases, separated by commas.
 const ALIASES_LABEL: &str = "heddle.aliases";
-/// The most labels of one container that services can select, in the order of their keys.
+/// The maximum number of a container's labels that can select it as a backend. Labels are taken in the order of their keys.
 const MAX_LABELS: usize = 256;
 
 /// The names of the running containers of the engine at `socket`, by heddle's names for their
 /// endpoints. Empty if the engine does not answer within three seconds.
 pub async fn container_names(socket: &Path) -> HashMap<String, String> {
     let (engine, filters) = (Engine::at(socket), json!({}));
-    let containers = within(Duration::from_secs(3), engine.containers(&filters)).await;
+    let containers = with_timeout(Duration::from_secs(3), engine.containers(&filters)).await;
     let mut names = HashMap::new();
     for container in containers.unwrap_or_default() {
-        // The other names are those of legacy links: `/web/db`.
+        // A container's names that contain a further slash, such as `/web/db`, are legacy links and are skipped.
         let aliases = container.names.iter().map(|name| name.trim_start_matches('/'));
         let Some(name) = aliases.min_by_key(|name| name.contains('/')) else { continue };
         let endpoints = container.network_settings.networks.values();
@@ -86,7 +86,7 @@ impl Driver {
     }
 }
 
-/// The container's name comes first. Names that heddle does not allow are left out.
+/// The DNS aliases of a container's endpoint, starting with the container's name. Names that heddle does not allow are left out.
 fn aliases(container: &ContainerDetails, endpoint: &ContainerEndpoint) -> Vec<String> {
     let option = endpoint.driver_opts.as_ref().and_then(|options| options.get(ALIASES_OPTION));
     let label = container.config.labels.as_ref().and_then(|labels| labels.get(ALIASES_LABEL));

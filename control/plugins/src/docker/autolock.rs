@@ -82,7 +82,7 @@ fn read_parameters<T>(
 mod tests {
     use super::*;
 
-    /// From `openssl pkcs8 -topk8 -v2 aes-256-cbc -v2prf hmacWithSHA1`. It protects nothing.
+    /// A key made only for this test, with `openssl pkcs8 -topk8 -v2 aes-256-cbc -v2prf hmacWithSHA1`.
     const KEY: &str = "\
         MIHeMEkGCSqGSIb3DQEFDTA8MBsGCSqGSIb3DQEFDDAOBAhIBD7w2rJzgwICCAAw\
         HQYJYIZIAWUDBAEqBBDBe5vbyLi7t7twPXzJAVAhBIGQqUyQt04VRJLuXtJYLWcZ\

@@ -2,15 +2,15 @@
 
 use super::options::OptionError;
 
-/// The default host address of published ports, and the prefix of containers' device names.
-pub(super) const HOST_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
+/// Docker's option for the default host address of published ports.
+pub(super) const HOST_IP_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
 pub(super) const DEVICE_PREFIX: &str = "com.docker.network.container_iface_prefix";
-/// The engine allocates subnets for these options. Older engines pass them on instead.
-pub(super) const IP_VERSIONS: [&str; 2] =
+/// Docker's options that enable IPv4 and IPv6. Recent engines handle them by allocating subnets; older ones pass them to the driver.
+pub(super) const IP_VERSION_OPTIONS: [&str; 2] =
     ["com.docker.network.enable_ipv4", "com.docker.network.enable_ipv6"];
 
-/// Returns heddle's option and value for an option of Docker's, and any other unchanged. `None` if
-/// the option selects heddle's default behaviour.
+/// Translates an option of Docker's built-in drivers into heddle's option and value. Other options are
+/// returned unchanged. `None` if the option selects heddle's default behaviour.
 pub(super) fn translate<'o>(
     key: &'o str,
     text: &'o str,

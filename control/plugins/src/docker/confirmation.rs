@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::driver::{Driver, NAME_PREFIX, object_name};
-use super::engine::within;
+use super::engine::with_timeout;
 use super::engine_objects::NetworkDetails;
 use super::error::Result;
 use super::state::Entry;
@@ -21,15 +21,15 @@ use super::state::Entry;
 /// How long a connected engine may take to store a network. If it is still unknown then, it belongs
 /// to a second engine on this host.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A starting engine creates endpoints before it serves its API.
+/// The timeout for asking Docker Engine about a network. A starting engine creates endpoints before it answers API requests.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The keys that differ between the hosts of a network: an engine takes the gateway from its range.
-const HOST_KEYS: [&str; 3] = ["name", "gateway", "gateway6"];
+/// The network settings that may differ between hosts that share a network: each Docker Engine picks a gateway from its own IP range.
+const PER_HOST_KEYS: [&str; 3] = ["name", "gateway", "gateway6"];
 
 impl Driver {
-    /// Runs until the future is dropped.
+    /// Keeps asking Docker Engine whether it has stored each unconfirmed network, until the future is dropped.
     pub(super) async fn confirm_networks(&self) {
         let mut interval = MIN_RETRY_INTERVAL;
         loop {
@@ -46,8 +46,8 @@ impl Driver {
         }
     }
 
-    /// The keys with which other hosts can share a new network. `None` if it is local, or has a name
-    /// or a VNI of the user's choice.
+    /// The settings from which other hosts can create the same overlay network. `None` if the network is
+    /// local to this host, or if the user chose its name or VNI.
     pub(super) async fn shareable_keys(&self, id: &str, network: &Network) -> Result<Option<Keys>> {
         let is_shareable = network.driver == "overlay"
             && network.name == object_name(id)
@@ -56,7 +56,7 @@ impl Driver {
         Ok(is_shareable.then(|| network.keys.clone()))
     }
 
-    /// Completes a shareable network for a new endpoint. Another host may have removed it.
+    /// Before an endpoint is added to a network that hosts may share: confirms the network, and recreates it if another host has removed it.
     pub(super) async fn prepare_network(&self, id: &str) -> Result<()> {
         if self.state.find(id).is_some_and(|entry| entry.shared_keys.is_some()) {
             self.confirm(id, true).await?;
@@ -67,18 +67,19 @@ impl Driver {
         }
     }
 
-    /// Settles an unconfirmed network, if the engine's answer allows that or the network `is_needed` now.
+    /// Asks Docker Engine about an unconfirmed network, and then keeps, shares or removes it. Without a
+    /// conclusive answer the network stays unconfirmed, unless an endpoint needs it now (`is_needed`).
     async fn confirm(&self, id: &str, is_needed: bool) -> Result<()> {
         let unconfirmed = || self.state.find(id).filter(|entry| entry.is_unconfirmed);
         let Some(engine) = self.engine.get().filter(|_| unconfirmed().is_some()) else {
             return Ok(());
         };
-        // Read first: only an engine that started after the creator's exit can deny the network.
+        // Read before the query: "not found" is conclusive only if the Docker Engine that created the network had exited by then.
         let age = self.creation_times.borrow().get(id).map(|time| time.elapsed());
-        let answer = within(QUERY_TIMEOUT, engine.network(id)).await;
+        let lookup_result = with_timeout(QUERY_TIMEOUT, engine.network(id)).await;
         let _guard = self.network_lock.write().await;
         let Some(entry) = unconfirmed() else { return Ok(()) };
-        let entry = match answer {
+        let entry = match lookup_result {
             Ok(Some(network)) => self.share(entry, &network).await?,
             _ if is_needed || age.is_some_and(|age| age > STORE_TIMEOUT) => {
                 Entry { shared_keys: None, ..entry }
@@ -91,12 +92,12 @@ impl Driver {
         self.warn_of_separate_networks(&entry.name).await
     }
 
-    /// Replaces a shareable network by the one that all hosts derive from its name and keys. Without
-    /// ranges, their engines would assign the same addresses.
+    /// Replaces a new overlay by a cluster-wide one, whose name every host derives from the Docker name and settings.
+    /// That requires `--ip-range`: without it, the hosts' Docker Engines would assign the same addresses.
     async fn share(&self, entry: Entry, network: &NetworkDetails) -> Result<Entry> {
         let Some(mut keys) = entry.shared_keys.clone() else { return Ok(entry) };
-        let own = self.api().await.network(&entry.name).await?.unwrap_or_default();
-        if !network.has_ranges() || !own.endpoints.is_empty() {
+        let local_network = self.api().await.network(&entry.name).await?.unwrap_or_default();
+        if !network.has_ranges() || !local_network.endpoints.is_empty() {
             return Ok(Entry { shared_keys: None, ..entry });
         }
         let name = shared_name(&network.name, &keys);
@@ -107,7 +108,7 @@ impl Driver {
         Ok(Entry { name, shared_keys: Some(keys), ..entry })
     }
 
-    /// Another host may create the network at the same time.
+    /// Creates a network unless it exists. It is no error if another host creates it at the same time.
     async fn create_unless_present(&self, keys: &Keys) -> Result<()> {
         let (api, name) = (self.api().await, Network::from_keys(keys.clone())?.name);
         if api.network(&name).await?.is_none()
@@ -123,13 +124,13 @@ impl Driver {
         let Entry { name, is_owned, .. } = &entry;
         let network = self.api().await.network(name).await?.unwrap_or_default();
         if !network.endpoints.is_empty() {
-            // It may belong to a second engine.
+            // A network with endpoints is kept: it may belong to a second Docker Engine on this host.
             let entry = Entry { is_unconfirmed: false, shared_keys: None, ..entry };
             return Ok(self.state.write(id, Some(entry))?);
         }
         if *is_owned {
             self.api().await.delete_network(name).await?;
-        } else if self.state.shared_by(name) == [id] && !self.pools.has_offer(name) {
+        } else if self.state.docker_ids_using(name) == [id] && !self.pools.has_pending_pool(name) {
             self.release_network(name).await?;
         }
         tracing::info!(name, "removed a network that Docker did not finish creating");
@@ -158,10 +159,10 @@ impl Driver {
     }
 }
 
-/// heddle's name for a shared network. It must be the same in every version.
+/// The name that every host derives for a shared Docker network. The derivation must never change, or mixed versions would disagree.
 fn shared_name(name: &str, keys: &Keys) -> String {
     let keys: BTreeMap<_, _> =
-        keys.iter().filter(|(key, _)| !HOST_KEYS.contains(&&***key)).collect();
+        keys.iter().filter(|(key, _)| !PER_HOST_KEYS.contains(&&***key)).collect();
     let hash = fnv1a(json!([name, keys]).to_string().bytes());
     let is_allowed = |c: &char| c.is_ascii_alphanumeric() || "_.-".contains(*c);
     let name: String = name.chars().filter(is_allowed).take(40).collect();

@@ -31,14 +31,13 @@ pub(super) struct Driver {
     pub(super) removal_lock: Mutex<()>,
     /// Whether Docker Engine has restarted since the last orphan clean-up.
     pub(super) needs_orphan_cleanup: Cell<bool>,
-    /// Held during orphan clean-up.
     pub(super) cleanup_lock: Mutex<()>,
     /// The IDs of the networks that the running engine has created.
     pub(super) created_networks: RefCell<BTreeSet<String>>,
     /// When each unconfirmed network was created, while its engine stays connected.
     pub(super) creation_times: RefCell<BTreeMap<String, Instant>>,
     pub(super) network_created: Notify,
-    /// Shared by the [`NETWORK_METHODS`], and exclusive while a network is confirmed.
+    /// Read-locked while one of the [`NETWORK_METHODS`] runs, and write-locked while Docker Engine's confirmation of a network is applied.
     pub(super) network_lock: RwLock<()>,
     /// The requested device names, by endpoint name. Docker does not repeat them in `Join`.
     pub(super) ifnames: RefCell<BTreeMap<String, String>>,
@@ -47,12 +46,10 @@ pub(super) struct Driver {
     pub(super) daemon_is_down: Cell<bool>,
 }
 
-/// How long a request waits for the daemon to start.
 const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(20);
 const DAEMON_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The prefix of a device's name until Docker moves it into a container.
 pub(super) const DEVICE_PREFIX: &str = "hd";
-/// The prefix of the names of objects created for Docker.
 pub(super) const NAME_PREFIX: &str = "docker-";
 /// Docker's first calls, which must succeed without a daemon.
 const HANDSHAKE_METHODS: [&str; 5] = [
@@ -107,7 +104,7 @@ impl Driver {
         let reply = match method {
             "Plugin.Activate" => {
                 self.created_networks.take();
-                self.engine_changed();
+                self.schedule_orphan_cleanup();
                 json!({ "Implements": ["NetworkDriver", "IpamDriver"] })
             }
             "NetworkDriver.GetCapabilities" => {

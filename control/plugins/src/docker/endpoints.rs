@@ -14,7 +14,7 @@ use super::driver::{Driver, NAME_PREFIX, device_name, object_name};
 use super::error::{DriverError, Result};
 use super::message::{EndpointRequest, Interface, PortBinding};
 use super::orphans::is_unattached;
-use super::reply::{CreatedEndpoint, CreatedInterface, Joined};
+use super::reply::{CreatedEndpoint, CreatedInterface, JoinReply};
 use super::state::Entry;
 use super::swarm::Scope;
 use super::{ifname, options, swarm_api};
@@ -72,14 +72,14 @@ impl Driver {
         for net in nets {
             self.release_reservation(&entry.name, net.addr()).await?;
         }
-        // An older daemon lacks the request, and claims the addresses in its cluster.
+        // Tells the daemon that the swarm assigns this network's addresses. An older daemon rejects that, and claims them in its cluster.
         let network = json!({ "name": entry.name });
         if self.scope == Scope::Swarm
             && let Err(error) = swarm_api::report(self.api().await, "network", &network).await
         {
             tracing::debug!(%error, "cannot report a swarm network");
         }
-        let is_exclusive = entry.is_owned && self.state.shared_by(&entry.name).is_empty();
+        let is_exclusive = entry.is_owned && self.state.docker_ids_using(&entry.name).is_empty();
         let error = match self.api().await.create_endpoint(spec).await {
             Ok(endpoint) => return Ok(endpoint),
             Err(error) => error,
@@ -104,7 +104,6 @@ impl Driver {
         Ok(self.api().await.create_endpoint(spec).await?)
     }
 
-    /// Removes an endpoint with its published ports.
     pub(super) async fn remove_endpoint(&self, name: &str) -> Result<()> {
         self.ifnames.borrow_mut().remove(name);
         self.unpublish(name).await?;
@@ -112,11 +111,11 @@ impl Driver {
     }
 
     /// Returns the device that Docker moves into the container, and its default gateways.
-    pub(super) async fn join(&self, request: &EndpointRequest) -> Result<Joined> {
+    pub(super) async fn join(&self, request: &EndpointRequest) -> Result<JoinReply> {
         let Entry { name, device_prefix, .. } = self.entry(request)?;
         let network = self.api().await.network(&name).await?;
         let network = network.ok_or(DriverError::NetworkGone(name))?;
-        // The daemon finds the device there after a restart. The namespace may not exist yet.
+        // Records the container's namespace, so that a restarted daemon finds the device. The namespace may not exist yet.
         let name = object_name(&request.endpoint);
         let endpoint = self.api().await.set_endpoint_netns(&name, &request.sandbox).await?;
         let mut hops = network.next_hops();
@@ -124,9 +123,9 @@ impl Driver {
             !network.internal && endpoint.address.iter().any(|net| net.contains(hop))
         });
         let ifname = self.ifnames.borrow().get(&name).cloned();
-        Ok(Joined {
+        Ok(JoinReply {
             interface_name: ifname::reply(&request.endpoint, ifname, device_prefix.as_deref()),
-            // Otherwise Docker adds its own bridge to containers without a default gateway.
+            // Without this flag, Docker attaches containers that have no default gateway to its own bridge as well.
             disable_gateway_service: true,
             gateway: hops.iter().find(|hop| hop.is_ipv4()).copied(),
             gateway_v6: hops.iter().find(|hop| hop.is_ipv6()).copied(),
@@ -154,7 +153,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Publishes the first candidate that the daemon accepts, unless the service exists.
+    /// Publishes a port on the first of its candidate host ports that the daemon accepts. Does nothing if its service exists.
     async fn publish_port(&self, mut service: ServiceSpec, fallbacks: Range<u32>) -> Result<()> {
         if self.api().await.service(&service.name).await?.is_some() {
             return Ok(());
@@ -170,7 +169,6 @@ impl Driver {
         Ok(result?)
     }
 
-    /// Removes the services of an endpoint's published ports.
     pub(super) async fn unpublish(&self, endpoint: &str) -> Result<()> {
         Ok(publish::remove(self.api().await, endpoint).await?)
     }
@@ -187,8 +185,8 @@ struct Publication {
     fallbacks: Range<u32>,
 }
 
-/// Coalesces bindings with a fixed host port. They come first, so that no other binding takes one
-/// of their ports. `default` is the host address of those that name none.
+/// Converts Docker's port bindings into ports to publish. Bindings with a fixed host port are merged into ranges and
+/// come first, so that no dynamic binding takes their ports. `default` is the host address for bindings without one.
 fn publications(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec<Publication>> {
     let (mut mappings, mut flexible_ports) = (publish::Mappings::default(), Vec::new());
     for binding in bindings {

@@ -42,7 +42,6 @@ struct ErrorBody {
     message: String,
 }
 
-/// A Docker Engine, by its API socket.
 #[derive(Debug, Clone)]
 pub(super) struct Engine {
     socket: PathBuf,
@@ -54,10 +53,9 @@ pub(super) struct Events {
     buffer: Vec<u8>,
 }
 
-/// Limits on the duration and size of a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// The engine compresses a new plug-in.
+/// The timeout of POST requests. It is long because Docker Engine compresses a newly uploaded plug-in before it responds.
 const POST_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Engine {
@@ -71,7 +69,7 @@ impl Engine {
         path: &str,
         filters: &Value,
     ) -> Result<Vec<T>> {
-        self.fetch(&filtered(path, filters)).await.map(decode_each)
+        self.fetch(&with_filters(path, filters)).await.map(decode_each)
     }
 
     pub(super) async fn containers(&self, filters: &Value) -> Result<Vec<Container>> {
@@ -80,21 +78,21 @@ impl Engine {
 
     /// Looks up a network. Unlike an inspection, the list does not query the network's driver.
     pub(super) async fn network(&self, id: &str) -> Result<Option<NetworkDetails>> {
-        Ok(self.fetch::<Vec<_>>(&filtered("/networks", &json!({ "id": [id] }))).await?.pop())
+        Ok(self.fetch::<Vec<_>>(&with_filters("/networks", &json!({ "id": [id] }))).await?.pop())
     }
 
     /// Subscribes to the events that pass Docker's `filters`.
     pub(super) async fn events(&self, filters: &Value) -> Result<Events> {
-        let response = self.open(Request::get(filtered("/events", filters)), Vec::new());
-        let response = within(RESPONSE_TIMEOUT, response).await?;
+        let response = self.open(Request::get(with_filters("/events", filters)), Vec::new());
+        let response = with_timeout(RESPONSE_TIMEOUT, response).await?;
         if !response.status().is_success() {
             return Err(EngineError::Rejected(response.status().to_string()));
         }
         Ok(Events { body: response.into_body(), buffer: Vec::new() })
     }
 
-    /// The node's state in a swarm. For `/info` the engine runs several programs, so only engines
-    /// before version 23, whose ping lacks the header, are asked for that.
+    /// The node's swarm state, from the `Swarm` header of `/_ping`. Engines before version 23 lack the
+    /// header, and are asked for `/info`, which is slow because it runs several programs.
     pub(super) async fn node_state(&self) -> Result<NodeState> {
         let ping = self.get("/_ping").await?;
         Ok(match ping.headers().get("swarm") {
@@ -107,10 +105,9 @@ impl Engine {
         Ok(serde_json::from_slice(self.get(path).await?.body())?)
     }
 
-    /// Posts a body of a content type.
     pub(super) async fn post(&self, path: &str, content_type: &str, body: Vec<u8>) -> Result<()> {
         let request = Request::post(path).header("content-type", content_type);
-        within(POST_TIMEOUT, self.exchange(request, body)).await.map(drop)
+        with_timeout(POST_TIMEOUT, self.exchange(request, body)).await.map(drop)
     }
 
     pub(super) async fn post_json(&self, path: &str, body: &Value) -> Result<()> {
@@ -118,7 +115,7 @@ impl Engine {
     }
 
     async fn get(&self, path: &str) -> Result<Response<Bytes>> {
-        within(RESPONSE_TIMEOUT, self.exchange(Request::get(path), Vec::new())).await
+        with_timeout(RESPONSE_TIMEOUT, self.exchange(Request::get(path), Vec::new())).await
     }
 
     /// Sends a request, and returns the response before its body is read.
@@ -163,15 +160,15 @@ impl Events {
     }
 }
 
-/// Limits the duration of requests to the engine.
-pub(super) async fn within<T>(
+/// Runs `requests` to Docker Engine with the timeout `limit`.
+pub(super) async fn with_timeout<T>(
     limit: Duration,
     requests: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     timeout(limit, requests).await.map_err(|_| EngineError::Timeout(limit))?
 }
 
-fn filtered(path: &str, filters: &Value) -> String {
+fn with_filters(path: &str, filters: &Value) -> String {
     format!("{path}?filters={}", utf8_percent_encode(&filters.to_string(), NON_ALPHANUMERIC))
 }
 

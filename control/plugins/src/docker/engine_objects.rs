@@ -50,7 +50,7 @@ pub(super) enum NodeState {
 }
 
 impl NodeState {
-    /// Parses the header `Swarm` of a ping.
+    /// Parses the `Swarm` header of the response to `/_ping`.
     pub(super) fn parse(text: &str) -> Self {
         match text {
             "inactive" => Self::Inactive,
@@ -277,7 +277,7 @@ pub(super) struct ContainerEndpoint {
     pub(super) id: String,
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
-    /// Missing in the list of containers.
+    /// The endpoint's DNS aliases. Docker reports them when a container is inspected, but not in the list of containers.
     pub(super) aliases: Option<Vec<String>>,
     pub(super) driver_opts: Option<BTreeMap<String, String>>,
 }
@@ -285,7 +285,7 @@ pub(super) struct ContainerEndpoint {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerDetails {
-    /// With a leading slash.
+    /// The container's name, with a leading slash.
     pub(super) name: String,
     pub(super) config: Spec,
     pub(super) network_settings: NetworkSettings,

@@ -37,9 +37,9 @@ const MAX_LINE_BYTES: u64 = 4096;
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Request {
-    /// An [`Invitation`] for the node with this ID.
+    /// Asks for an [`Invitation`] to the cluster for the swarm node with this ID.
     Invite(String),
-    /// The fingerprint of the manager's heddle.
+    /// Asks for the certificate fingerprint of the heddle daemon on the swarm manager.
     Identify {},
 }
 
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn identify_succeeds_only_with_a_manager_of_the_same_swarm() {
+    async fn fingerprint_request_succeeds_only_with_a_manager_of_the_same_swarm() {
         let (swarm, other_swarm) = (authority(), authority());
         let client = node(&swarm, &swarm, ["swarm-worker", "w1"]);
         for (issuer, name, expected) in [
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn invitation_needs_a_manager_and_a_node_of_the_same_swarm() {
+    async fn join_token_is_passed_only_from_a_manager_to_a_node_of_the_same_swarm() {
         let (swarm, other_swarm) = (authority(), authority());
         let manager = node(&swarm, &swarm, [MANAGER_NAME, "m1"]);
         let worker = node(&swarm, &swarm, ["swarm-worker", "w1"]);

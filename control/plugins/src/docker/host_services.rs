@@ -1,5 +1,5 @@
-//! Swarm services that belong to a host: the first one to create a service owns it. This applies
-//! outside a cluster, and while a member lacks protocol 2.
+//! Swarm services that are owned by the first host that creates them, instead of by the cluster. This mode is
+//! used outside a cluster, and while any member does not support version 2 of the cluster protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,7 +16,6 @@ use crate::Error;
 
 /// The time allowed for a changed service to reach the other hosts.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(300);
-/// The interval at which unchanged services are applied again.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The swarm services that this host owns.
@@ -27,16 +26,15 @@ pub(super) struct HostServices {
     /// The specifications of the owned services, as last applied.
     applied: BTreeMap<String, ServiceSpec>,
     /// The services that have been applied since the last full resync.
-    verified: BTreeSet<String>,
+    applied_since_resync: BTreeSet<String>,
     last_resync: Instant,
 }
 
 impl HostServices {
-    /// Loads the state file from the directory `state`.
     pub(super) fn open(api: &Path, state: &Path) -> Result<Self, Error> {
-        let (applied, verified) = Default::default();
+        let (applied, applied_since_resync) = Default::default();
         let (state, last_resync) = (StateFile::open(state)?, Instant::now());
-        Ok(Self { client: AsyncClient::at(api), state, applied, verified, last_resync })
+        Ok(Self { client: AsyncClient::at(api), state, applied, applied_since_resync, last_resync })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -47,14 +45,15 @@ impl HostServices {
     pub(super) async fn reconcile(&mut self, desired: &Services) -> Failures {
         if self.last_resync.elapsed() > RESYNC_INTERVAL {
             // A user may have changed or removed a service.
-            self.verified.clear();
+            self.applied_since_resync.clear();
             self.last_resync = Instant::now();
         }
         let mut failures = self.release(|name| !desired.contains_key(name)).await;
         self.announce_backends(desired).await;
         for (name, service) in desired {
             let Some(SwarmService { spec, .. }) = service else { continue };
-            let is_applied = self.verified.contains(name) && self.applied.get(name) == Some(spec);
+            let is_applied =
+                self.applied_since_resync.contains(name) && self.applied.get(name) == Some(spec);
             if !is_applied && let Err(error) = self.apply(name, spec.clone()).await {
                 failures.insert(name.clone(), error.to_string());
             }
@@ -82,13 +81,15 @@ impl HostServices {
         self.forget(name)
     }
 
-    /// Adds new backends as draining ones first. A backend's host refuses the clients that another host
-    /// sends before it knows the backend.
+    /// Adds new backends in the draining state first, and waits for that to reach all hosts. Otherwise a backend's host
+    /// could receive connections from other hosts before it knows the backend, and refuse them.
     async fn announce_backends(&mut self, desired: &Services) {
         let mut has_announced = false;
         for (name, service) in desired {
             let old_and_new = self.applied.get(name).zip(service.as_ref());
-            if let Some(staged) = old_and_new.and_then(|(old, new)| staged(old, &new.spec)) {
+            if let Some(staged) =
+                old_and_new.and_then(|(old, new)| with_new_backends_draining(old, &new.spec))
+            {
                 has_announced |= self.apply(name, staged).await.is_ok();
             }
         }
@@ -100,14 +101,14 @@ impl HostServices {
     /// Gives up ownership of a service.
     fn forget(&mut self, name: &str) -> Result<(), SyncError> {
         self.applied.remove(name);
-        self.verified.remove(name);
+        self.applied_since_resync.remove(name);
         Ok(self.state.write(name, None)?)
     }
 
     async fn apply(&mut self, name: &str, spec: ServiceSpec) -> Result<(), SyncError> {
         let is_owned_here = self.state.find(name).is_some();
         match self.client.service(name).await? {
-            // The watcher next to another manager created it.
+            // The swarm watcher on another manager has created the service.
             Some(existing) if existing.is_from_cluster() => return self.forget(name),
             Some(_) if !is_owned_here => return Err(SyncError::NameConflict),
             Some(_) => {
@@ -124,19 +125,19 @@ impl HostServices {
             }
         }
         self.applied.insert(name.to_owned(), spec);
-        self.verified.insert(name.to_owned());
+        self.applied_since_resync.insert(name.to_owned());
         Ok(())
     }
 }
 
-/// `new`, with the backends that `old` lacks draining; `None` if there are none.
-fn staged(old: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
-    let stage = |backend: &BackendSpec| match backend {
+/// A copy of `new` in which the backends that are not in `old` are draining; `None` if no backend was added.
+fn with_new_backends_draining(old: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
+    let drain_if_new = |backend: &BackendSpec| match backend {
         BackendSpec::Address { address, .. } if !old.backends.contains(backend) => {
             BackendSpec::Address { address: *address, state: "draining" }
         }
         backend => backend.clone(),
     };
-    let backends: Vec<_> = new.backends.iter().map(stage).collect();
+    let backends: Vec<_> = new.backends.iter().map(drain_if_new).collect();
     (backends != new.backends).then(|| ServiceSpec { backends, ..new.clone() })
 }

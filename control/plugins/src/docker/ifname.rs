@@ -22,7 +22,7 @@ pub(super) fn requested(request: &EndpointRequest) -> Option<String> {
     Some(name.to_owned())
 }
 
-/// The names in the reply to `Join`. `prefix` is the network's.
+/// The interface names for the reply to `Join`. `prefix` is the network's prefix for the names of containers' devices.
 pub(super) fn reply(endpoint: &str, name: Option<String>, prefix: Option<&str>) -> InterfaceName {
     let dst_prefix = name.as_deref().and_then(prefix_of).or(prefix).unwrap_or("eth").to_owned();
     InterfaceName { src_name: device_name(endpoint), dst_prefix, dst_name: name }
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_ifname_is_returned_as_name_and_as_prefix_if_it_ends_in_zero() {
+    fn join_reply_has_the_requested_ifname_and_its_prefix_if_it_ends_in_zero() {
         for (name, expected) in [
             ("db0", json!(["db", "db0"])),
             ("uplink", json!(["lan", "uplink"])),

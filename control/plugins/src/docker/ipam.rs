@@ -25,12 +25,11 @@ use crate::network::{check, prefer_offload};
 /// The local and the global `AddressSpace` of Docker networks whose addresses heddle allocates. If they
 /// were equal, Engine 27 and newer would not check pools against the host's routes.
 pub(super) const ADDRESS_SPACES: [&str; 2] = ["heddle", "heddle-global"];
-/// The prefix of the names of reservations.
 const RESERVATION_PREFIX: &str = "docker-holds-";
 /// Separates the network's name from the subnet in a pool ID.
 const POOL_ID_SEPARATOR: char = ' ';
-const ADDRESS_TYPE: &str = "RequestAddressType";
-const GATEWAY: &str = "com.docker.network.gateway";
+const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
+const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
 
 /// Pools and addresses that Docker has received but does not use yet.
 #[derive(Debug, Default)]
@@ -42,13 +41,13 @@ pub(super) struct Pools {
 }
 
 impl Pools {
-    /// Whether the engine is creating a Docker network on this network.
-    pub(super) fn has_offer(&self, network: &str) -> bool {
+    /// Whether Docker has received a pool of this heddle network, and has not yet created its own network with it.
+    pub(super) fn has_pending_pool(&self, network: &str) -> bool {
         self.offered.borrow().iter().any(|(name, _)| name == network)
     }
 
-    /// The network from which `pool` was offered.
-    fn network_with(&self, pool: IpNet) -> Result<String> {
+    /// The name of the heddle network from which Docker received the subnet `pool`.
+    fn network_of_pool(&self, pool: IpNet) -> Result<String> {
         let offered = self.offered.borrow();
         let offers = offered.iter().filter(|(_, subnet)| *subnet == pool);
         match &offers.map(|(name, _)| &**name).collect::<Vec<_>>()[..] {
@@ -62,7 +61,7 @@ impl Pools {
 impl Driver {
     /// Returns a subnet of the named network, which is created if it does not exist.
     pub(super) async fn request_pool(&self, request: &RequestPool) -> Result<Pool> {
-        let body = options::read_all(request.options.iter().flatten())?;
+        let body = options::parse_options(request.options.iter().flatten())?;
         let name = body.get("name").and_then(Value::as_str).map(str::to_owned);
         let name = name.ok_or(DriverError::NoNetworkName)?;
         let network = match self.api().await.network(&name).await? {
@@ -71,7 +70,7 @@ impl Driver {
         };
         let result = check(&network, &body).map_err(DriverError::from);
         let result = result.and_then(|()| self.offer(&name, &network, request));
-        if result.is_err() && self.state.shared_by(&name).is_empty() {
+        if result.is_err() && self.state.docker_ids_using(&name).is_empty() {
             self.release_network(&name).await?;
         }
         result
@@ -109,10 +108,10 @@ impl Driver {
                 network.subnets.iter().find(|subnet| subnet.addr().is_ipv6() == request.v6);
             *subnet.ok_or_else(|| DriverError::NoSubnet { network: name.to_owned(), version })?
         } else {
-            one_of(network, "subnets", &network.subnets, &request.pool)?
+            parse_one_of(network, "subnets", &network.subnets, &request.pool)?
         };
         if !request.sub_pool.is_empty() {
-            one_of(network, "ip_range", &network.ip_range, &request.sub_pool)?;
+            parse_one_of(network, "ip_range", &network.ip_range, &request.sub_pool)?;
         }
         // Docker keeps requesting pools until one overlaps no route of the host.
         if !self.pools.offered.borrow_mut().insert((name.to_owned(), pool))
@@ -128,7 +127,7 @@ impl Driver {
         let (network, pool) = parse_pool_id(&request.pool)?;
         let was_offered = self.pools.offered.borrow_mut().remove(&(network.to_owned(), pool));
         // Docker releases the pool before it deletes the network, or after failing to create it.
-        if self.state.shared_by(network).len() <= usize::from(!was_offered) {
+        if self.state.docker_ids_using(network).len() <= usize::from(!was_offered) {
             self.release_network(network).await?;
         }
         Ok(())
@@ -144,12 +143,12 @@ impl Driver {
         Ok(())
     }
 
-    /// Maps a Docker network to the network that `pool` was offered from.
+    /// Maps a new Docker network to the existing heddle network from which Docker received the subnet `pool`.
     pub(super) async fn share_network(&self, request: &CreateNetwork, pool: IpNet) -> Result<()> {
         if let Some((option, _)) = options::network_options(request).next() {
             return Err(DriverError::NeedsIpamOpt(option.clone()));
         }
-        let name = self.pools.network_with(pool)?;
+        let name = self.pools.network_of_pool(pool)?;
         let network = self.api().await.network(&name).await?.unwrap_or_default();
         let entry = Entry { name: name.clone(), ..options::entry(request, &network)? };
         let hops = network.next_hops();
@@ -167,8 +166,9 @@ impl Driver {
             return Err(DriverError::NotInternal(name));
         }
         if !network.endpoints.iter().any(|endpoint| endpoint.starts_with(NAME_PREFIX)) {
-            // Entries that are still valid are recovered with their next endpoint.
-            let ids = self.state.shared_by(&name);
+            // Drops the entries left by a previous Docker Engine. An entry that is still in use is restored
+            // when its next endpoint is created.
+            let ids = self.state.docker_ids_using(&name);
             let mut stale_ids = ids.iter().filter(|id| self.is_from_previous_engine(id));
             stale_ids.try_for_each(|id| self.state.write(id, None))?;
         }
@@ -181,17 +181,17 @@ impl Driver {
         let reply = |address: IpAddr| -> Result<Address> {
             Ok(Address { address: IpNet::new(address, pool.prefix_len())?, data: Empty {} })
         };
-        let kind = request.options.as_ref().and_then(|options| options.get(ADDRESS_TYPE));
-        if kind.is_some_and(|kind| kind == GATEWAY) {
+        let kind = request.options.as_ref().and_then(|options| options.get(ADDRESS_TYPE_OPTION));
+        if kind.is_some_and(|kind| kind == GATEWAY_ADDRESS_TYPE) {
             let existing = self.api().await.network(network).await?.unwrap_or_default();
             return reply(gateway(&existing, pool, &request.address)?);
         }
-        let is_new = self.state.shared_by(network).is_empty();
+        let is_new = self.state.docker_ids_using(network).is_empty();
         if is_new && self.pools.offered.borrow().contains(&(network.to_owned(), pool)) {
             // Before it creates the network, Docker requests only `--aux-address` addresses.
             let existing = self.api().await.network(network).await?.unwrap_or_default();
             let reserved: Vec<_> = existing.reserved.values().copied().collect();
-            return reply(one_of(&existing, "reserved", &reserved, &request.address)?);
+            return reply(parse_one_of(&existing, "reserved", &reserved, &request.address)?);
         }
         let reservation = format!("{RESERVATION_PREFIX}{}", SecretString::random::<8>().0);
         let spec = EndpointSpec {
@@ -220,7 +220,6 @@ impl Driver {
         self.release_reservation(network, address).await
     }
 
-    /// Removes the reservation of an address, if there is one.
     pub(super) async fn release_reservation(&self, network: &str, address: IpAddr) -> Result<()> {
         let key = (network.to_owned(), address);
         let reservation = self.pools.reservations.borrow().get(&key).cloned();
@@ -231,8 +230,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Removes reservations left by a previous plug-in process. Docker passes addresses that it
-    /// still needs explicitly.
+    /// Removes the address reservations left by a previous plug-in process. Docker explicitly requests the addresses that it still needs.
     pub(super) async fn release_stale_reservations(&self) -> Result<()> {
         let is_stale = |name: &String| {
             name.starts_with(RESERVATION_PREFIX)
@@ -257,11 +255,11 @@ fn gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAddr> {
         (false, IpAddr::V4(_)) => "gateway",
         (false, IpAddr::V6(_)) => "gateway6",
     };
-    if requested.is_empty() { Ok(first_hop) } else { one_of(network, key, &hops, requested) }
+    if requested.is_empty() { Ok(first_hop) } else { parse_one_of(network, key, &hops, requested) }
 }
 
 /// Parses `requested`, which must be one of the network's `values` for `key`.
-fn one_of<T: FromStr + PartialEq + Serialize>(
+fn parse_one_of<T: FromStr + PartialEq + Serialize>(
     network: &Network,
     key: &'static str,
     values: &[T],

@@ -16,7 +16,7 @@ use super::swarm_api::SwarmService;
 
 /// The prefix of labels that are flags of `heddle service create`.
 const LABEL_PREFIX: &str = "heddle.";
-/// The label that names a service's ports, separated by spaces, in place of all of them.
+/// The label that lists the ports to balance, separated by spaces. Without it, all ports are balanced.
 const PORT_LABEL: &str = "heddle.port";
 /// The keys of `[[service]]` that come from the swarm.
 pub(super) const SWARM_KEYS: [&str; 4] = ["network", "mode", "vip", "backends"];
@@ -24,7 +24,7 @@ pub(super) const SWARM_KEYS: [&str; 4] = ["network", "mode", "vip", "backends"];
 pub(super) const LABEL_KEYS: [&str; 7] =
     ["ports", "drain", "health", "balance", "affinity", "idle", "masquerade"];
 
-pub(super) type Desired = BTreeMap<String, Result<SwarmService, SpecError>>;
+pub(super) type DesiredSpecs = BTreeMap<String, Result<SwarmService, SpecError>>;
 
 #[derive(Debug, Error)]
 pub(super) enum SpecError {
@@ -38,14 +38,14 @@ pub(super) enum SpecError {
 
 /// Translates each service once for each of its networks that is heddle's. A service with an unlisted
 /// network is an error instead of being omitted: Docker lists no swarm networks while there is no leader.
-pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]) -> Desired {
+pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]) -> DesiredSpecs {
     let networks: BTreeMap<_, _> =
         networks.iter().map(|network| (&network.id, heddle_name(network))).collect();
     let mut by_service = BTreeMap::<_, Vec<_>>::new();
     for task in tasks {
         by_service.entry(&task.service).or_default().push(task);
     }
-    let mut desired = Desired::new();
+    let mut desired = DesiredSpecs::new();
     for service in services {
         let Some(first_name) = &service.spec.name else { continue };
         let tasks = by_service.get(&service.id).map_or(&[][..], Vec::as_slice);
@@ -77,12 +77,12 @@ pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]
     desired
 }
 
-/// The name of heddle's network, if a swarm network is one.
+/// heddle's name for a swarm network; `None` if the network uses another driver.
 pub(super) fn heddle_name(network: &Network) -> Option<&String> {
     network.options.as_ref()?.name.as_ref().filter(|_| network.driver != "overlay")
 }
 
-/// The keys that the swarm does not dictate. Ports are published in a service's first network.
+/// The service's settings that come from its labels, and its ports. Ports are published only in the service's first network.
 fn keys(service: &Service, is_first: bool, has_vip: bool) -> Result<Keys, SpecError> {
     let mut keys = label_keys(service)?;
     let has_label =
@@ -107,7 +107,6 @@ fn backend(task: &Task, network: &str) -> Option<BackendSpec> {
     (task.status.state == "running").then_some(BackendSpec::Address { address, state })
 }
 
-/// Parses a service's labels into keys of `[[service]]`.
 fn label_keys(service: &Service) -> Result<Keys, SpecError> {
     let labels = service.spec.labels.iter().flatten();
     let flags = labels
@@ -135,7 +134,7 @@ mod tests {
     use super::*;
     use crate::docker::engine::decode_each;
 
-    fn translate(services: &[Value], networks: &[Value], tasks: &[Value]) -> Desired {
+    fn translate(services: &[Value], networks: &[Value], tasks: &[Value]) -> DesiredSpecs {
         let (services, networks) = (decode_each(services.to_vec()), decode_each(networks.to_vec()));
         desired(&services, &networks, &decode_each(tasks.to_vec()))
     }
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_combines_swarm_state_and_labels() {
+    fn service_spec_is_built_from_swarm_tasks_and_heddle_labels() {
         let labels =
             json!({ "heddle.port": "8080:80 53/udp", "heddle.affinity": "client_ip 3h", "x": "y" });
         let expected = json!({

@@ -45,7 +45,7 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
 
 /// The plug-in as a tar archive, for `swarm_setup`.
 pub(super) fn archive(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
-    // The file at the program's path may have been replaced.
+    // The running executable is read, because the file at its path may have been replaced since.
     archive_of(fs::File::open("/proc/self/exe")?, api, state)
 }
 
@@ -83,8 +83,7 @@ fn config(api: &Path, state: &Path) -> Value {
     })
 }
 
-/// The mount for the API socket, and the socket's path in the plug-in. Neither the socket nor its
-/// directory needs to exist yet.
+/// Returns the bind mount for the API socket, and the socket's path inside the plug-in. Neither the socket nor its directory need exist yet.
 fn api_mount(socket: &Path) -> (Value, PathBuf) {
     let source = socket.ancestors().take(3).last().unwrap_or(socket);
     let path_in_plugin =

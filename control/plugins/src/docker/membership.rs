@@ -14,12 +14,12 @@ use client::{AsyncClient, Error};
 use serde_json::json;
 
 use super::engine_objects::{Manager, Node};
-use super::swarm_api::{self, Member, SwarmObject, administer, report};
+use super::swarm_api::{self, Member, SwarmObject, post_cluster, report};
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Action<'m> {
     Bind(&'m Member, SwarmObject),
-    /// Carries the address of the swarm manager that must confirm that it is this member.
+    /// Promotes the member, once the swarm manager at this address has confirmed by fingerprint that it is the same host.
     Promote(&'m Member, IpAddr),
     Demote(&'m Member),
     Remove(&'m Member),
@@ -37,36 +37,37 @@ impl Action<'_> {
             Self::Remove(member) => (member, None, "removed"),
         };
         if let Some(role) = role {
-            administer(client, "appoint", &json!({ "host": member.name, "role": role })).await?;
+            post_cluster(client, "appoint", &json!({ "host": member.name, "role": role })).await?;
         } else {
-            // The node may have kept a token. The removal comes last, so a failure repeats both.
+            // Rotates the join tokens, of which the removed node may have a copy. The removal comes last, so
+            // that a failure repeats both steps.
             for role in [ClusterRole::Worker, ClusterRole::Manager] {
-                administer(client, "token", &json!({ "role": role, "rotate": true })).await?;
+                post_cluster(client, "token", &json!({ "role": role, "rotate": true })).await?;
             }
-            administer(client, "dismiss", &json!({ "host": member.name })).await?;
+            post_cluster(client, "dismiss", &json!({ "host": member.name })).await?;
         }
         tracing::info!(name = member.name, "cluster host {change}, as in the swarm");
         Ok(())
     }
 }
 
-/// Leaves the cluster, if this host is a member as a node of the swarm that it has left.
+/// Leaves the cluster after this host has left its swarm, if its membership is tied to a swarm node.
 pub(super) async fn leave(client: &AsyncClient) -> Result<(), Error> {
     let status = swarm_api::status(client).await?;
-    let Some(this_host) = status.own().filter(|this_host| this_host.node.is_some()) else {
+    let Some(this_host) = status.local_member().filter(|this_host| this_host.node.is_some()) else {
         return Ok(());
     };
     // A manager keeps voting until the others have agreed to its removal.
     if this_host.role == ClusterRole::Manager {
         let is_removed =
-            administer(client, "dismiss", &json!({ "host": this_host.name })).await.is_ok();
-        // Hosts outside the swarm may depend on it.
+            post_cluster(client, "dismiss", &json!({ "host": this_host.name })).await.is_ok();
+        // A manager does not force its way out while the cluster has members outside the swarm, which may depend on it.
         if is_removed || status.members.iter().any(|member| member.node.is_none()) {
             return Ok(());
         }
     }
     // With `force`, it leaves also if no manager responds.
-    administer(client, "leave", &json!({ "force": true })).await?;
+    post_cluster(client, "leave", &json!({ "force": true })).await?;
     tracing::info!("left the cluster of the swarm");
     Ok(())
 }
@@ -99,9 +100,9 @@ pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Ve
     bindings.into_iter().map(bind).chain(promotions).chain(other_actions).collect()
 }
 
-/// The promotions that a demoted node can derive from the swarm's managers. It may be the cluster's
-/// only manager, and cannot list nodes any more.
-pub(super) fn successors<'m>(members: &'m [Member], managers: &[Manager]) -> Vec<Action<'m>> {
+/// For a manager that the swarm has demoted: promotes the cluster's workers that are swarm managers. This
+/// host may be the cluster's only manager, and can no longer list the swarm's nodes.
+pub(super) fn promotions<'m>(members: &'m [Member], managers: &[Manager]) -> Vec<Action<'m>> {
     let promote = |member: &'m Member| {
         let node = member.node.as_ref()?;
         promotion(member, managers.iter().find(|manager| manager.id == node.id)?)
@@ -113,15 +114,15 @@ pub(super) fn successors<'m>(members: &'m [Member], managers: &[Manager]) -> Vec
 /// and out of the swarm's Raft group that the others are no majority. A partition or a failure takes
 /// no node out of that group; only an operator does.
 pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) -> bool {
-    let in_raft = |id: &str| nodes.iter().find(|node| node.id == id)?.manager_status.as_ref();
+    let raft_status = |id: &str| nodes.iter().find(|node| node.id == id)?.manager_status.as_ref();
     let this_node =
         members.iter().find(|member| member.own).and_then(|this_node| this_node.node_in(swarm));
     let is_lost = |member: &&Member| {
-        !member.alive && member.node_in(swarm).is_some_and(|id| in_raft(id).is_none())
+        !member.alive && member.node_in(swarm).is_some_and(|id| raft_status(id).is_none())
     };
     let voters = members.iter().filter(|member| member.votes);
     let lost_voters = voters.clone().filter(is_lost).count();
-    this_node.and_then(in_raft).is_some_and(|this_node| this_node.leader)
+    this_node.and_then(raft_status).is_some_and(|this_node| this_node.leader)
         && lost_voters > 0
         && 2 * lost_voters >= voters.count()
 }
@@ -140,27 +141,27 @@ fn bindings<'m, 'n>(
 ) -> Vec<(&'m Member, &'n Node)> {
     let is_bound = |member: &Member, node: &Node| member.node_in(swarm) == Some(&node.id);
     let ready = || nodes.iter().filter(|node| node.status.state == "ready");
-    let mut free_nodes: Vec<_> =
+    let mut unbound_nodes: Vec<_> =
         ready().filter(|node| !members.iter().any(|member| is_bound(member, node))).collect();
-    let mut free_members: Vec<_> = members.iter().filter(|member| member.alive).collect();
-    free_members.retain(|member| !ready().any(|node| is_bound(member, node)));
+    let mut unbound_members: Vec<_> = members.iter().filter(|member| member.alive).collect();
+    unbound_members.retain(|member| !ready().any(|node| is_bound(member, node)));
     let has_address = |member: &Member, node: &Node| {
-        let was_at = |address: &IpAddr| {
+        let is_old_node_address = |address: &IpAddr| {
             let mut old_nodes = nodes.iter().filter(|old| is_bound(member, old));
             old_nodes.any(|old| addresses(old).any(|old_address| old_address == *address))
         };
         addresses(node).any(|address| {
             member.addresses.contains(&address)
-                && (member.node_in(swarm).is_none() || was_at(&address))
+                && (member.node_in(swarm).is_none() || is_old_node_address(&address))
         })
     };
     let mut pairs = Vec::new();
     for matches in [&has_address as &dyn Fn(&Member, &Node) -> bool, &has_name] {
-        free_members.retain(|member| {
+        unbound_members.retain(|member| {
             let mut candidates =
-                (0..free_nodes.len()).filter(|&index| matches(member, free_nodes[index]));
+                (0..unbound_nodes.len()).filter(|&index| matches(member, unbound_nodes[index]));
             let (Some(index), None) = (candidates.next(), candidates.next()) else { return true };
-            pairs.push((*member, free_nodes.swap_remove(index)));
+            pairs.push((*member, unbound_nodes.swap_remove(index)));
             false
         });
     }
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn only_members_bound_to_this_swarm_follow_its_roles() {
+    fn cluster_roles_follow_swarm_roles_only_for_members_that_are_nodes_of_that_swarm() {
         let members = [
             member(1, "manager", Some(("s", "a"))),
             member(2, "worker", Some(("s", "b"))),
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_needs_dead_voters_outside_the_swarm_raft_group() {
+    fn cluster_is_recovered_only_if_dead_voters_have_left_the_swarm_raft_group() {
         let (mut members, mut nodes) = managers();
         (members[1].alive, members[2].alive) = (false, false);
         assert!(!needs_recovery(&members, "s", &nodes), "a partition");
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_bound_by_its_address_before_its_name() {
+    fn cluster_member_is_matched_to_a_swarm_node_by_address_before_host_name() {
         let members = [
             member(1, "worker", None),
             member(2, "worker", None),

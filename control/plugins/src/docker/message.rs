@@ -35,7 +35,7 @@ pub(super) struct Subnet {
 pub(super) struct RequestPool {
     /// The requested subnet; empty for any.
     pub(super) pool: String,
-    /// The part of it that automatic addresses come from.
+    /// The range within `pool` from which addresses are allocated (`--ip-range`).
     pub(super) sub_pool: String,
     pub(super) options: Option<BTreeMap<String, Value>>,
     pub(super) v6: bool,
@@ -65,14 +65,14 @@ pub(super) struct EndpointRequest {
     pub(super) network: String,
     #[serde(rename = "EndpointID")]
     pub(super) endpoint: String,
-    /// The namespace's path.
+    /// The path of the container's network namespace.
     #[serde(rename = "SandboxKey", default)]
     pub(super) sandbox: String,
     pub(super) interface: Option<Interface>,
     pub(super) options: Option<Options>,
 }
 
-/// The driver chooses the values that are empty.
+/// The addresses that Docker has assigned to an endpoint. The driver chooses those that are empty.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Interface {

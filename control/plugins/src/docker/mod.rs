@@ -63,8 +63,7 @@ pub use node_setup::NodeSetup;
 pub use services::Watcher;
 pub use swarm::Scope;
 
-/// The maximum size of a request body. Docker sends about 120 bytes for each published port, also
-/// within a range.
+/// The maximum size of a request body. Docker sends about 120 bytes per published port, even for the ports of a range.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 /// The delay after accept(2) fails, for example for lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,15 +78,13 @@ pub struct Plugin {
 }
 
 impl Plugin {
-    /// Creates a server on `socket` for the daemon at `api`, and loads the state file from the
-    /// directory `state`.
+    /// Creates the plug-in's server on `socket` for the daemon at `api`. Its state file is loaded from the directory `state`.
     pub fn open(api: &Path, socket: Socket, state: &Path, scope: Scope) -> Result<Self, Error> {
         let driver = Rc::new(Driver::new(AsyncClient::at(api), StateFile::open(state)?, scope));
         Ok(Self { driver, socket })
     }
 
-    /// Makes a local driver ask the engine at the API socket `engine` for the names of its networks
-    /// and containers.
+    /// Makes a local driver ask Docker Engine, at the socket `engine`, for the names of networks and containers.
     #[must_use]
     pub fn with_engine(self, engine: Option<&Path>) -> Self {
         if let Some(socket) = engine.filter(|_| self.driver.scope == Scope::Local) {
@@ -119,7 +116,7 @@ impl Plugin {
                 // A running engine keeps its connections open.
                 () = tokio::time::sleep(ENGINE_IDLE_TIMEOUT), if was_connected && connections.is_empty() => {
                     was_connected = false;
-                    driver.engine_changed();
+                    driver.schedule_orphan_cleanup();
                 }
                 accepted = socket.accept() => match accepted {
                     Ok(stream) => {

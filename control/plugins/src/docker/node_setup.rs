@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::engine::{Engine, EngineError, within};
+use super::engine::{Engine, EngineError, with_timeout};
 use super::engine_objects::{Info, Manager, Node, NodeState, PluginState, Swarm, SwarmConfig};
 use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
 use super::membership::Action;
@@ -29,7 +29,7 @@ use super::{managed, membership, swarm_api, tasks};
 
 /// The managed plug-in. With the tag `latest`, it would hide the local driver `heddle`.
 const PLUGIN: &str = "heddle:swarm";
-/// The swarm config whose label of the same name has the ID of the node that creates the cluster.
+/// The name of the swarm config object that elects the cluster's creator. Its label of the same name holds the creator's node ID.
 const CREATOR_CONFIG: &str = "heddle-cluster";
 /// The polling intervals while the set-up is incomplete, and afterwards.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 const POLLS_BEFORE_RECOVERY: u32 = 3;
 /// A request that the engine forwards to a failed leader would block for 20 s.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limits on unauthenticated clients, whose handshakes run on the control thread.
+/// A rate limit for the enrolment server, whose TLS handshakes with unauthenticated clients run on the control thread.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CLIENTS: usize = 256;
 /// An error is logged when it has occurred this often in a row. Earlier ones are usual during a start.
@@ -56,17 +56,15 @@ pub struct NodeSetup {
     /// The plug-in's state directory.
     state: PathBuf,
     has_plugin: bool,
-    /// Whether the daemon has the address that the running engine advertises.
-    has_address: bool,
-    /// The number of polls in a row in which the node was in no swarm.
+    /// Whether the daemon has been told the swarm address that the running Docker Engine advertises.
+    has_reported_address: bool,
     inactive_polls: u32,
-    /// The number of consecutive polls in which the cluster needed a recovery.
     quorum_lost_polls: u32,
     /// The enrolment server, while this host is a swarm manager and a member of the cluster.
     server: JoinSet<()>,
 }
 
-/// Serves the enrolment of other nodes.
+/// The TLS server on a swarm manager that gives other swarm nodes a join token for heddle's cluster.
 struct EnrolmentServer {
     engine: Engine,
     client: AsyncClient,
@@ -112,7 +110,7 @@ impl NodeSetup {
             api: api.to_owned(),
             state: state.to_owned(),
             has_plugin: false,
-            has_address: false,
+            has_reported_address: false,
             inactive_polls: 0,
             quorum_lost_polls: 0,
             server: JoinSet::new(),
@@ -155,7 +153,7 @@ impl NodeSetup {
     /// Returns whether the set-up is complete.
     async fn poll(&mut self) -> Result<bool, SetupError> {
         let state = self.engine.node_state().await;
-        self.has_address &= matches!(state, Ok(NodeState::Manager | NodeState::Worker));
+        self.has_reported_address &= matches!(state, Ok(NodeState::Manager | NodeState::Worker));
         let is_inactive = matches!(state, Ok(NodeState::Inactive));
         self.inactive_polls = if is_inactive { self.inactive_polls.saturating_add(1) } else { 0 };
         let state = state?;
@@ -187,7 +185,7 @@ impl NodeSetup {
     async fn form_cluster(&mut self, state: NodeState) -> Result<bool, SetupError> {
         let is_manager = state == NodeState::Manager;
         let is_active = is_manager || state == NodeState::Worker;
-        if is_active && !self.has_address {
+        if is_active && !self.has_reported_address {
             self.report_address().await?;
         }
         if self.inactive_polls == INACTIVE_POLLS_TO_LEAVE {
@@ -200,7 +198,7 @@ impl NodeSetup {
         }
         if is_active {
             let join_result = if member.is_some() { Ok(()) } else { self.join().await };
-            self.record_enrolment(join_result.as_ref().err());
+            self.record_enrolment_error(join_result.as_ref().err());
             join_result?;
         }
         let server_result = if serves_enrolment { self.start_server().await } else { Ok(()) };
@@ -210,7 +208,7 @@ impl NodeSetup {
         server_result.map(|()| member.is_some())
     }
 
-    /// Tells the daemon the node's advertised address, if that is not one of this host.
+    /// Tells the daemon the swarm node's advertised address if no local interface has it, as behind NAT.
     async fn report_address(&mut self) -> Result<(), SetupError> {
         let info: Info = self.engine.fetch("/info").await?;
         let is_foreign = |address: &IpAddr| {
@@ -219,20 +217,20 @@ impl NodeSetup {
         };
         let address = info.swarm.node_addr.parse().ok().filter(is_foreign);
         swarm_api::set_address(&self.client, address).await?;
-        self.has_address = true;
+        self.has_reported_address = true;
         Ok(())
     }
 
     async fn leave(&self) -> Result<(), SetupError> {
-        // The engine is inactive before it has removed its tasks. A network that is in use would stay.
-        let _ = timeout(CLEANUP_TIMEOUT, tasks::wait_for_none(&self.engine)).await;
+        // Docker reports the node as inactive before it has removed its tasks. Waits for that, because a network in use cannot be removed.
+        let _ = timeout(CLEANUP_TIMEOUT, tasks::wait_until_no_tasks(&self.engine)).await;
         membership::leave(&self.client).await?;
-        self.record_enrolment(None);
+        self.record_enrolment_error(None);
         Ok(swarm_api::set_address(&self.client, None).await?)
     }
 
     /// Stores why this node is not in the cluster, for the plug-in, which then refuses tasks.
-    fn record_enrolment(&self, error: Option<&SetupError>) {
+    fn record_enrolment_error(&self, error: Option<&SetupError>) {
         let path = self.state.join(ENROLMENT_ERROR_FILE);
         let (old_text, new_text) = (fs::read_to_string(&path).ok(), error.map(ToString::to_string));
         let result = match &new_text {
@@ -261,15 +259,16 @@ impl NodeSetup {
                 let nodes: Vec<Node> = engine.fetch("/nodes").await?;
                 Ok((swarm.id, nodes))
             };
-            let (swarm, nodes) = within(NODES_TIMEOUT, fetch_nodes).await?;
+            let (swarm, nodes) = with_timeout(NODES_TIMEOUT, fetch_nodes).await?;
             if membership::needs_recovery(&status.members, &swarm, &nodes) {
                 if quorum_lost_polls + 1 < POLLS_BEFORE_RECOVERY {
                     self.quorum_lost_polls = quorum_lost_polls + 1;
                     return Ok(());
                 }
                 // The cluster may have a quorum, if only gossip is blocked. The plan then still applies.
-                result =
-                    swarm_api::administer(client, "recover", &json!({})).await.map_err(Into::into);
+                result = swarm_api::post_cluster(client, "recover", &json!({}))
+                    .await
+                    .map_err(Into::into);
                 if result.is_ok() {
                     tracing::warn!(
                         "recovered the cluster: the swarm has dropped its lost managers"
@@ -280,7 +279,7 @@ impl NodeSetup {
             membership::plan(&status.members, &swarm, &nodes)
         } else {
             let managers = engine.fetch::<Info>("/info").await?.swarm.remote_managers;
-            membership::successors(&status.members, &managers.unwrap_or_default())
+            membership::promotions(&status.members, &managers.unwrap_or_default())
         };
         for action in actions {
             result = result.and(self.apply(&action).await);
@@ -295,8 +294,8 @@ impl NodeSetup {
         Ok(action.apply(&self.client).await?)
     }
 
-    /// Checks that a member is the swarm manager at an address. It may have been bound to that node by
-    /// what it reports of itself.
+    /// Verifies by fingerprint that `member` is the swarm manager at `address`. The member may have been
+    /// matched to that swarm node only by the address or name that it claims.
     async fn confirm(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
         let info: Info = self.engine.fetch("/info").await?;
         let credentials = Credentials::read(&self.engine, &info.docker_root_dir).await?;
@@ -356,11 +355,11 @@ impl NodeSetup {
             return Ok(());
         }
         let info: Info = self.engine.fetch("/info").await?;
-        // Also for a cluster that was created by hand, so that no manager creates a second one.
+        // Records a creator even if the cluster was created by hand, so that no other swarm manager creates a second cluster.
         self.cluster_creator(&info.swarm.node).await?;
         Credentials::read(&self.engine, &info.docker_root_dir).await?;
         let status = swarm_api::status(&self.client).await?;
-        let Some(fingerprint) = status.own().and_then(|member| member.fingerprint) else {
+        let Some(fingerprint) = status.local_member().and_then(|member| member.fingerprint) else {
             return Ok(());
         };
         let addresses = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
@@ -411,7 +410,7 @@ impl EnrolmentServer {
         // The engine also finds a node by its host name.
         let member = member.filter(|_| node.id == id);
         let member = member.ok_or_else(|| SetupError::UnknownNode(id.to_owned()))?;
-        // Protocol version 1 has no bindings.
+        // Version 1 of the cluster protocol cannot tie a join token to a swarm node.
         let token = if swarm_api::status(&self.client).await?.revision.is_some() {
             let swarm: Swarm = self.engine.fetch("/swarm").await?;
             let binding = SwarmObject { swarm: swarm.id, id: node.id };

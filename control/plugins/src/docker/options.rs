@@ -9,7 +9,7 @@ use netdev::netlink::Netlink;
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use super::builtin_options::{DEVICE_PREFIX, HOST_ADDRESS, IP_VERSIONS, flag, translate};
+use super::builtin_options::{DEVICE_PREFIX, HOST_IP_OPTION, IP_VERSION_OPTIONS, flag, translate};
 use super::error::DriverError;
 use super::message::{CreateNetwork, Subnet};
 use super::state::Entry;
@@ -40,9 +40,10 @@ impl OptionError {
 }
 
 /// The key under which Docker passes `--opt` options.
-pub(super) const GENERIC: &str = "com.docker.network.generic";
+pub(super) const GENERIC_OPTIONS_KEY: &str = "com.docker.network.generic";
 const INTERNAL_OPTION: &str = "com.docker.network.internal";
-/// The names of `--aux-address` that set the default route, with the keys that they become.
+/// For each IP version: the `--aux-address` name that sets the default gateway, heddle's name for that
+/// reserved address, and the key of heddle's own gateway address.
 const DEFAULT_GATEWAYS: [(&str, &str, &str); 2] =
     [("DefaultGatewayIPv4", "router", "gateway"), ("DefaultGatewayIPv6", "router6", "gateway6")];
 
@@ -60,7 +61,6 @@ const PORT_OPTION: &str = "port";
 const MTU_KEY: &str = "com.docker.network.driver.mtu";
 /// The only driver option that a container can have.
 pub(super) const ALIASES_OPTION: &str = "aliases";
-/// The prefix of Docker's own options.
 const DOCKER_PREFIX: &str = "com.docker.";
 
 /// The syntax of an option's value.
@@ -106,7 +106,7 @@ const OPTIONS: [(&str, Kind); 25] = [
 
 /// The requested network. Its default name derives from the Docker ID.
 pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
-    let mut body = read_all(network_options(request))?;
+    let mut body = parse_options(network_options(request))?;
     body.entry("name").or_insert_with(|| super::driver::object_name(&request.network).into());
     infer_driver(&mut body, "bridge");
     if let Some(&(key, flag)) = IPAM_OPTIONS.iter().find(|(key, _)| body.contains_key(*key)) {
@@ -123,7 +123,7 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
     for (name, router, key) in DEFAULT_GATEWAYS {
         if let Some(address) = reserved.remove(name) {
             reserved.insert(router, address);
-            // `--gateway` is then heddle's own address, also with a parent.
+            // With an explicit default gateway, `--gateway` is heddle's own address, even in a network with a parent device.
             let family_gateways =
                 gateways.iter().filter(|gateway| gateway.is_ipv4() == address.is_ipv4());
             body.insert(key.to_owned(), json!(family_gateways.collect::<Vec<_>>()));
@@ -160,15 +160,16 @@ pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = 
 
 /// The `--opt` options that describe the network, and not how this engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
-    let is_local = |key: &str| [PORT_OPTION, HOST_ADDRESS, DEVICE_PREFIX].contains(&key);
-    let options = request.options.get(GENERIC).and_then(Value::as_object).into_iter().flatten();
-    options.filter(move |(key, _)| !is_local(key) && !IP_VERSIONS.contains(&key.as_str()))
+    let is_local = |key: &str| [PORT_OPTION, HOST_IP_OPTION, DEVICE_PREFIX].contains(&key);
+    let options =
+        request.options.get(GENERIC_OPTIONS_KEY).and_then(Value::as_object).into_iter().flatten();
+    options.filter(move |(key, _)| !is_local(key) && !IP_VERSION_OPTIONS.contains(&key.as_str()))
 }
 
-/// The record of a Docker network on heddle's `network`, with the remaining options.
+/// Builds the state file entry for a Docker network on heddle's `network`, with the options that apply only to this Docker Engine.
 pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry, OptionError> {
-    let option = |key: &str| request.options.get(GENERIC)?.get(key).map(text);
-    for (key, is_v4) in IP_VERSIONS.into_iter().zip([true, false]) {
+    let option = |key: &str| request.options.get(GENERIC_OPTIONS_KEY)?.get(key).map(text);
+    for (key, is_v4) in IP_VERSION_OPTIONS.into_iter().zip([true, false]) {
         let has_subnet = subnets(request).any(|subnet| subnet.pool.addr().is_ipv4() == is_v4);
         if let Some(value) = option(key)
             && flag(key, &value)? != has_subnet
@@ -178,7 +179,8 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
         }
     }
     let parse = |text: Cow<'_, str>| {
-        text.parse::<IpAddr>().map_err(|_| OptionError::invalid(HOST_ADDRESS, "an address", &text))
+        text.parse::<IpAddr>()
+            .map_err(|_| OptionError::invalid(HOST_IP_OPTION, "an address", &text))
     };
     let device_prefix = option(DEVICE_PREFIX).map(Cow::into_owned);
     if let Some(prefix) =
@@ -186,7 +188,7 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
     {
         return Err(OptionError::invalid(DEVICE_PREFIX, "the start of a device name", prefix));
     }
-    let host_address = option(HOST_ADDRESS).map(parse).transpose()?;
+    let host_address = option(HOST_IP_OPTION).map(parse).transpose()?;
     Ok(Entry {
         name: network.name.clone(),
         has_veths: has_veths(request, network.has_offload())?,
@@ -202,7 +204,7 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
 pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, OptionError> {
     match request
         .options
-        .get(GENERIC)
+        .get(GENERIC_OPTIONS_KEY)
         .and_then(|options| options.get(PORT_OPTION))
         .map(Value::as_str)
     {
@@ -217,8 +219,7 @@ pub(super) fn is_internal(request: &CreateNetwork) -> bool {
     request.options.get(INTERNAL_OPTION) == Some(&Value::Bool(true))
 }
 
-/// Parses options into keys of `[[network]]`.
-pub(super) fn read_all<'o>(
+pub(super) fn parse_options<'o>(
     options: impl Iterator<Item = (&'o String, &'o Value)>,
 ) -> Result<Keys, OptionError> {
     let mut parsed_keys = BTreeMap::<&str, (&String, Value)>::new();
@@ -275,7 +276,7 @@ fn text(value: &Value) -> Cow<'_, str> {
     value.as_str().map_or_else(|| value.to_string().into(), Cow::from)
 }
 
-/// The aliases that a container has from its start.
+/// The DNS aliases in a container's `aliases` driver option. Any other driver option that is not Docker's own is an error.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
     let mut generic_options = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
     if let Some((key, _)) = generic_options.find(|(key, _)| *key != ALIASES_OPTION) {
@@ -315,7 +316,7 @@ mod tests {
     fn network_keys(options: &Value) -> Result<Value, String> {
         let request = json!({
             "NetworkID": "c0ffee0123456789",
-            "Options": { GENERIC: options, "com.docker.network.enable_ipv6": true, INTERNAL_OPTION: true },
+            "Options": { GENERIC_OPTIONS_KEY: options, "com.docker.network.enable_ipv6": true, INTERNAL_OPTION: true },
             "IPv4Data": [{
                 "AddressSpace": "LocalDefault",
                 "Pool": "10.66.0.0/24",
@@ -349,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn gateways_are_reserved_with_a_parent() {
+    fn gateway_addresses_become_reserved_addresses_if_the_network_has_a_parent_device() {
         let body =
             network_keys(&json!({ "driver": "vlan", "parent": "eth1", "vlan": "10" })).unwrap();
         assert_eq!((&body["gateway"], &body["gateway6"]), (&Value::Null, &Value::Null));

@@ -12,7 +12,7 @@ use super::state::Entry;
 
 impl Driver {
     /// Schedules a clean-up, because the engine has exited or restarted.
-    pub(super) fn engine_changed(&self) {
+    pub(super) fn schedule_orphan_cleanup(&self) {
         self.needs_orphan_cleanup.set(true);
         self.cleanup_needed.notify_one();
     }
@@ -43,7 +43,7 @@ impl Driver {
                 tracing::warn!(name, %error, "cannot remove an orphaned Docker endpoint");
             }
         }
-        for network in self.state.unclaimed() {
+        for network in self.state.unused_ipam_networks() {
             self.release_network(&network).await?;
         }
         Ok(())
@@ -81,8 +81,8 @@ impl Driver {
         !self.created_networks.borrow().contains(network)
     }
 
-    /// Records the network for an ID that Docker has not announced since it was killed: the one in
-    /// which these addresses are reserved.
+    /// Restores the state entry of the Docker network `id`, which Docker does not announce again after it was killed.
+    /// The entry names the heddle network in which `addresses` are reserved.
     pub(super) fn recover_network(&self, id: &str, addresses: &[IpNet]) -> Result<()> {
         let is_requested = |address: &IpAddr| addresses.iter().any(|net| net.addr() == *address);
         let reservations = self.pools.reservations.borrow();

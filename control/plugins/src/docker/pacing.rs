@@ -6,33 +6,34 @@ use std::time::Duration;
 const PAUSE_FACTOR: u32 = 10;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// A request that the engine forwards to a failed leader blocks for 20 s, even if a new leader is
-/// elected meanwhile.
+/// The minimum timeout is short because a request that Docker forwards to a failed swarm leader blocks for 20 s, even after an election.
 const MIN_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
     /// The duration of the last poll.
-    last: Duration,
+    last_poll: Duration,
     /// The durations of the last two polls; zero for one that failed.
-    successes: [Duration; 2],
+    last_two_polls: [Duration; 2],
 }
 
 impl Pacing {
     pub(super) fn record(&mut self, duration: Duration, is_success: bool) {
-        self.last = duration;
-        self.successes = [self.successes[1], if is_success { duration } else { Duration::ZERO }];
+        self.last_poll = duration;
+        self.last_two_polls =
+            [self.last_two_polls[1], if is_success { duration } else { Duration::ZERO }];
     }
 
     /// The pause before the next poll. Neither a single slow poll nor a failure extends it.
     pub(super) fn pause(&self) -> Duration {
-        (self.successes[0].min(self.successes[1]) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)
+        (self.last_two_polls[0].min(self.last_two_polls[1]) * PAUSE_FACTOR)
+            .clamp(MIN_PAUSE, MAX_PAUSE)
     }
 
     /// The time allowed for the next poll. It doubles on expiry, so that a slow engine can respond.
     pub(super) fn timeout(&self) -> Duration {
-        (self.last * 2).clamp(MIN_TIMEOUT, MAX_TIMEOUT)
+        (self.last_poll * 2).clamp(MIN_TIMEOUT, MAX_TIMEOUT)
     }
 }
 
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_consecutive_slow_polls_extend_the_pause_up_to_a_limit() {
+    fn poll_interval_grows_only_after_consecutive_slow_polls_and_is_capped() {
         let mut pacing = Pacing::default();
         let pauses = [10, 20_000, 10, 300, 300, 20_000, 20_000, 10].map(|duration_ms| {
             pacing.record(Duration::from_millis(duration_ms), true);
@@ -51,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timeout_doubles_until_the_engine_responds() {
+    fn poll_timeout_doubles_until_docker_engine_responds() {
         let mut pacing = Pacing::default();
         for expected in [3, 6, 12, 24, 48, 96, 120, 120].map(Duration::from_secs) {
             assert_eq!((pacing.timeout(), pacing.pause()), (expected, MIN_PAUSE));

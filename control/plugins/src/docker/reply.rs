@@ -48,7 +48,7 @@ pub(super) struct CreatedInterface {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Joined {
+pub(super) struct JoinReply {
     pub(super) interface_name: InterfaceName,
     pub(super) disable_gateway_service: bool,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -18,7 +18,7 @@ use super::engine::{Engine, EngineError};
 use super::engine_objects::{Network, NodeState, Service, Swarm};
 use super::error::WriteError;
 use super::host_services::HostServices;
-use super::labels::{self, Desired};
+use super::labels::{self, DesiredSpecs};
 use super::pacing::Pacing;
 use super::swarm_api::{self, Services};
 use super::tasks;
@@ -59,10 +59,9 @@ pub struct Watcher {
     client: AsyncClient,
     host_services: HostServices,
     submitted: Option<Submission>,
-    /// Since when the node has been a swarm manager but a cluster worker.
+    /// The time since which this node has been a swarm manager without being promoted to manager of heddle's cluster.
     unpromoted_since: Option<Instant>,
-    /// The errors that have been logged.
-    reported: Failures,
+    logged_failures: Failures,
 }
 
 /// The last services that the cluster has processed completely.
@@ -72,16 +71,16 @@ struct Submission {
     time: Instant,
 }
 
-struct Snapshot {
+struct SwarmSnapshot {
     state: NodeState,
-    /// The revision of the cluster's services before the poll; `None` if services belong to hosts.
+    /// The revision of the cluster's service list before the poll; `None` if services are owned by single hosts instead of the cluster.
     revision: Option<u64>,
     /// The swarm's ID, which is empty unless the node is a manager.
     swarm: String,
-    desired: Desired,
-    /// Whether the node is a swarm manager, and the cluster follows it as a worker. It may belong to
-    /// the stale side of a swarm that was split by `--force-new-cluster`.
-    is_unpromoted: bool,
+    desired: DesiredSpecs,
+    /// Whether the node is a swarm manager but only a worker in heddle's cluster. It may belong to the stale
+    /// side of a swarm that was split by `--force-new-cluster`.
+    awaits_promotion: bool,
 }
 
 impl Watcher {
@@ -95,7 +94,7 @@ impl Watcher {
             host_services: HostServices::open(api, state)?,
             submitted: None,
             unpromoted_since: None,
-            reported: Failures::new(),
+            logged_failures: Failures::new(),
         })
     }
 
@@ -127,7 +126,7 @@ impl Watcher {
         }
     }
 
-    async fn poll(&self) -> Result<Snapshot, SyncError> {
+    async fn poll(&self) -> Result<SwarmSnapshot, SyncError> {
         let state = self.engine.node_state().await?;
         let status = swarm_api::status(&self.client).await?;
         // The engine of any other node would log an error for every request.
@@ -137,16 +136,17 @@ impl Watcher {
             }
             _ => Default::default(),
         };
-        let this_host = status.own().filter(|this_host| this_host.node_in(&swarm).is_some());
-        let is_unpromoted =
+        let this_host =
+            status.local_member().filter(|this_host| this_host.node_in(&swarm).is_some());
+        let awaits_promotion =
             this_host.is_some_and(|this_host| this_host.role == ClusterRole::Worker);
-        Ok(Snapshot { state, revision: status.revision, swarm, desired, is_unpromoted })
+        Ok(SwarmSnapshot { state, revision: status.revision, swarm, desired, awaits_promotion })
     }
 
-    async fn fetch_services(&self) -> Result<Desired, SyncError> {
+    async fn fetch_services(&self) -> Result<DesiredSpecs, SyncError> {
         let services: Vec<Service> = self.engine.list("/services", &json!({})).await?;
         if services.is_empty() {
-            return Ok(Desired::new());
+            return Ok(DesiredSpecs::new());
         }
         let networks: Vec<Network> =
             self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
@@ -164,10 +164,10 @@ impl Watcher {
         Ok(labels::desired(&services, &networks, &tasks))
     }
 
-    async fn reconcile(&mut self, snapshot: Snapshot) -> Result<Failures, SyncError> {
+    async fn reconcile(&mut self, snapshot: SwarmSnapshot) -> Result<Failures, SyncError> {
         let (mut services, mut failures) = (Services::new(), Failures::new());
         self.unpromoted_since =
-            self.unpromoted_since.or(Some(Instant::now())).filter(|_| snapshot.is_unpromoted);
+            self.unpromoted_since.or(Some(Instant::now())).filter(|_| snapshot.awaits_promotion);
         match self.unpromoted_since {
             Some(since) if since.elapsed() > PROMOTION_TIMEOUT => {
                 return Err(SyncError::NotPromoted);
@@ -185,7 +185,7 @@ impl Watcher {
                     .extend(self.host_services.release(|name| !services.contains_key(name)).await);
                 failures.extend(self.submit(&snapshot.swarm, revision, services).await?);
             }
-            // Another manager makes the cluster take over what a demoted one still owns.
+            // A demoted manager leaves its services alone: another manager transfers them to the cluster.
             (NodeState::Unknown, _) | (NodeState::Worker, Some(_)) => {}
             _ => failures.extend(self.host_services.reconcile(&services).await),
         }
@@ -215,16 +215,16 @@ impl Watcher {
     /// Logs each distinct error of a service once, until the service is in sync again.
     fn report(&mut self, result: Result<Failures, SyncError>) {
         let failures = result.unwrap_or_else(|error| {
-            let mut failures = self.reported.clone();
+            let mut failures = self.logged_failures.clone();
             failures.insert(ALL_SERVICES.to_owned(), error.to_string());
             failures
         });
         for (name, error) in &failures {
-            if self.reported.get(name) != Some(error) {
+            if self.logged_failures.get(name) != Some(error) {
                 tracing::warn!(name, %error, "cannot synchronize swarm service");
             }
         }
-        self.reported = failures;
+        self.logged_failures = failures;
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) struct Entry {
     /// Whether containers get veth pairs instead of TAP devices.
     #[serde(default)]
     pub(super) has_veths: bool,
-    /// The host address of published ports that name none.
+    /// The default host address for published ports that specify no address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) host_address: Option<IpAddr>,
     /// The prefix that replaces `eth` in the names of containers' devices.
@@ -55,7 +55,6 @@ pub(super) struct StateFile {
 const FILE_NAME: &str = "docker.json";
 
 impl StateFile {
-    /// Loads the file from the directory `state`.
     pub(super) fn open(state: &Path) -> Result<Self, Error> {
         let path = state.join(FILE_NAME);
         let load = || -> io::Result<_> {
@@ -78,7 +77,6 @@ impl StateFile {
         self.networks.borrow().get(network).cloned()
     }
 
-    /// The entries whose keys start with `prefix`.
     pub(super) fn with_prefix(&self, prefix: &str) -> Vec<(String, Entry)> {
         let networks = self.networks.borrow();
         let entries = networks.iter().filter(|(key, _)| key.starts_with(prefix));
@@ -90,12 +88,12 @@ impl StateFile {
         self.networks.borrow().values().map(|entry| entry.name.clone()).collect()
     }
 
-    /// The Docker networks that share this existing network.
-    pub(super) fn shared_by(&self, name: &str) -> Vec<String> {
+    /// The IDs of the Docker networks that use the heddle network `name` without owning it.
+    pub(super) fn docker_ids_using(&self, name: &str) -> Vec<String> {
         self.keys_where(|entry| entry.name == name && !entry.is_owned)
     }
 
-    /// The Docker network for which this network was created.
+    /// The ID of the Docker network for which the heddle network `name` was created.
     pub(super) fn owner(&self, name: &str) -> Option<String> {
         let keys = self.keys_where(|entry| entry.name == name && entry.is_owned);
         keys.into_iter().find(|key| *key != pool_key(name))
@@ -111,9 +109,10 @@ impl StateFile {
     }
 
     /// Networks created by the IPAM driver that no Docker network uses.
-    pub(super) fn unclaimed(&self) -> Vec<String> {
-        let is_unclaimed =
-            |name: &String| self.find(&pool_key(name)).is_some() && self.shared_by(name).is_empty();
+    pub(super) fn unused_ipam_networks(&self) -> Vec<String> {
+        let is_unclaimed = |name: &String| {
+            self.find(&pool_key(name)).is_some() && self.docker_ids_using(name).is_empty()
+        };
         self.names().into_iter().filter(is_unclaimed).collect()
     }
 
@@ -155,9 +154,9 @@ mod tests {
         reopened.write("three", Some(entry("web"))).unwrap();
         assert_eq!((reopened.owner("web"), reopened.owner("db")), (Some("three".to_owned()), None));
         reopened.write(&pool_key("db"), Some(Entry::owned("db"))).unwrap();
-        assert_eq!((reopened.owner("db"), reopened.unclaimed()), (None, Vec::new()));
+        assert_eq!((reopened.owner("db"), reopened.unused_ipam_networks()), (None, Vec::new()));
         reopened.write("two", None).unwrap();
-        assert_eq!(reopened.unclaimed(), ["db"]);
+        assert_eq!(reopened.unused_ipam_networks(), ["db"]);
         fs::write(state.path().join(FILE_NAME), "{").unwrap();
         assert!(StateFile::open(state.path()).is_err());
     }

@@ -25,13 +25,12 @@ pub enum Scope {
     Swarm,
 }
 
-/// Key prefixes in the state file: networks allocated on this host, and those to remove once they
-/// are empty.
+/// Key prefixes in the state file, for networks allocated on this host and for networks to remove once they are empty.
 const ALLOCATED_PREFIX: &str = "allocated for ";
 const FREED_PREFIX: &str = "freed by ";
-/// The file in the state directory in which the node set-up keeps why the node is in no cluster.
+/// The file in the state directory that holds the reason why this node has failed to join the cluster.
 pub(super) const ENROLMENT_ERROR_FILE: &str = "enrolment-error";
-/// Half of the engine's timeout for a request.
+/// How long a request waits for this node to join the cluster: half of Docker Engine's timeout for plug-in requests.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -42,7 +41,8 @@ impl Driver {
         let mut params = std::mem::take(&mut request.options);
         params.entry("name".to_owned()).or_insert_with(|| object_name(&request.network).into());
         params.entry("driver".to_owned()).or_insert_with(|| "overlay".into());
-        request.options = BTreeMap::from([(options::GENERIC.to_owned(), json!(params))]);
+        request.options =
+            BTreeMap::from([(options::GENERIC_OPTIONS_KEY.to_owned(), json!(params))]);
         let requested = options::network(&request)?;
         options::entry(&request, &requested)?;
         let name = requested.name.clone();
@@ -65,8 +65,7 @@ impl Driver {
         Ok(AllocatedNetwork { options: params })
     }
 
-    /// Marks a network allocated on this host for removal. Other hosts may still have containers on
-    /// it.
+    /// Marks a network that this host allocated for later removal, because other hosts may still have containers on it.
     pub(super) fn free_network(&self, request: &NetworkRequest) -> Result<()> {
         let key = format!("{ALLOCATED_PREFIX}{}", request.network);
         if let Some(entry) = self.state.find(&key) {
@@ -125,8 +124,8 @@ impl Driver {
     }
 }
 
-/// Gives a new node the time to join its cluster. A network that it created before would be removed
-/// with its last task, and interrupt its published ports.
+/// Waits for a new swarm node to join heddle's cluster. A network created before the join would be local to
+/// the host, and its removal with its last task would interrupt its published ports.
 async fn wait_for_cluster(is_ready: impl AsyncFn() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     let is_expected = env::var_os(CLUSTER_EXPECTED).is_some();

@@ -15,7 +15,7 @@ type Result<T> = std::result::Result<T, Error>;
 /// The response of `GET /v1/swarm`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Status {
-    /// `None` if services belong to single hosts.
+    /// The revision of the cluster's service list; `None` if services are owned by single hosts instead of the cluster.
     pub(super) revision: Option<u64>,
     pub(super) members: Vec<Member>,
 }
@@ -44,13 +44,13 @@ pub(super) struct SwarmObject {
 
 impl Status {
     /// This host, if it is in a cluster.
-    pub(super) fn own(&self) -> Option<&Member> {
+    pub(super) fn local_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.own)
     }
 }
 
 impl Member {
-    /// The ID of its node, if that is one of this swarm.
+    /// The member's swarm node ID, if it is a node of `swarm`.
     pub(super) fn node_in(&self, swarm: &str) -> Option<&str> {
         self.node.as_ref().filter(|node| node.swarm == swarm).map(|node| &*node.id)
     }
@@ -64,12 +64,11 @@ pub(super) struct SwarmService {
     pub(super) spec: ServiceSpec,
 }
 
-/// Services by their names in heddle. One that is `None` keeps its definition.
+/// Swarm services by their names in heddle. `None` leaves the service's current definition unchanged.
 pub(super) type Services = BTreeMap<String, Option<SwarmService>>;
 
-/// The result of [`submit_services`].
 #[derive(Debug, Deserialize)]
-pub(super) struct Submitted {
+pub(super) struct SubmitReply {
     pub(super) complete: bool,
     pub(super) errors: BTreeMap<String, String>,
 }
@@ -95,13 +94,13 @@ pub(super) async fn status(client: &AsyncClient) -> Result<Status> {
     Ok(serde_json::from_value(client.call(Method::GET, "/v1/swarm", None).await?)?)
 }
 
-/// `revision` is that of the [`status`] before the services were read from the engine.
+/// Submits a swarm's services to the cluster. `revision` must come from a [`status`] call made before the services were read from Docker.
 pub(super) async fn submit_services(
     client: &AsyncClient,
     swarm: &str,
     revision: u64,
     services: &Services,
-) -> Result<Submitted> {
+) -> Result<SubmitReply> {
     let body = json!({ "swarm": swarm, "revision": revision, "services": services });
     Ok(serde_json::from_value(client.call(Method::PUT, "/v1/swarm/services", Some(&body)).await?)?)
 }
@@ -110,7 +109,7 @@ pub(super) async fn set_address(client: &AsyncClient, address: Option<IpAddr>) -
     report(client, "address", &json!({ "address": address })).await
 }
 
-/// A join token that binds its user to a swarm node.
+/// Requests a join token that ties the host that uses it to the swarm node `node`.
 pub(super) async fn node_token(
     client: &AsyncClient,
     role: ClusterRole,
@@ -121,12 +120,12 @@ pub(super) async fn node_token(
     Ok(serde_json::from_value(reply["token"].take())?)
 }
 
-/// Posts to `/v1/cluster/ACTION`.
-pub(super) async fn administer(client: &AsyncClient, action: &str, body: &Value) -> Result<()> {
+/// Sends `POST /v1/cluster/{action}` to the daemon.
+pub(super) async fn post_cluster(client: &AsyncClient, action: &str, body: &Value) -> Result<()> {
     client.call(Method::POST, &format!("/v1/cluster/{action}"), Some(body)).await.map(drop)
 }
 
-/// Puts `/v1/swarm/PART`.
+/// Sends `PUT /v1/swarm/{part}` to the daemon.
 pub(super) async fn report(client: &AsyncClient, part: &str, body: &Value) -> Result<()> {
     client.call(Method::PUT, &format!("/v1/swarm/{part}"), Some(body)).await.map(drop)
 }

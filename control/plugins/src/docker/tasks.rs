@@ -22,7 +22,7 @@ const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until the future is dropped.
+/// Reports this node's swarm tasks to the daemon whenever they change, until the future is dropped.
 pub(super) async fn announce(engine: Engine, client: AsyncClient) {
     let mut stopping = BTreeSet::new();
     let follow = async || announce_on_events(&engine, &client, &mut stopping).await;
@@ -76,8 +76,8 @@ async fn announce_on_events(
     }
 }
 
-/// Returns when the engine runs no task, or cannot be asked.
-pub(super) async fn wait_for_none(engine: &Engine) {
+/// Returns once Docker Engine runs no swarm task, or cannot be queried.
+pub(super) async fn wait_until_no_tasks(engine: &Engine) {
     let filters = json!({ "label": [SERVICE_LABEL] });
     while engine.containers(&filters).await.is_ok_and(|containers| !containers.is_empty()) {
         sleep(RETRY_INTERVAL / 10).await;

@@ -39,7 +39,7 @@ pub(super) fn start() {
     };
 }
 
-/// The default format escapes control characters only in the message.
+/// Writes a log field with control characters escaped. The default formatter escapes them only in the message.
 fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
     let value = escape_controls(&format!("{value:?}"), LAYOUT);
     if field.name() == "message" { line.write_str(&value) } else { write!(line, "{field}={value}") }

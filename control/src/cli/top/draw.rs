@@ -83,7 +83,6 @@ fn widths(table: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
     widths
 }
 
-/// Draws the latest lines of the packet trace.
 fn draw_trace(state: &State, area: Rect, frame: &mut Frame<'_>) {
     let Some((filter, lines)) = &state.trace else { return };
     let title = if filter.is_empty() { "all packets" } else { filter };
@@ -94,7 +93,6 @@ fn draw_trace(state: &State, area: Rect, frame: &mut Frame<'_>) {
     frame.render_widget(Paragraph::new(text).block(block), area);
 }
 
-/// The open prompt, the last error, or the key help.
 fn status_line(state: &State) -> Line<'_> {
     if let Some((prompt, text)) = &state.prompt {
         let label = match prompt {

@@ -34,7 +34,6 @@ const TRACE_QUEUE_LEN: usize = 256;
 /// One API response for a view, and when it was requested.
 type Sample = (View, Instant, Result<Value, client::Error>);
 
-/// Runs the live view until the user quits.
 pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
     if !std::io::stdout().is_terminal() || !std::io::stdin().is_terminal() {
         let advice = "heddle top needs a terminal; use `heddle show TOPIC --watch` instead";
@@ -55,7 +54,7 @@ fn terminal_error(error: std::io::Error) -> Failure {
 }
 
 async fn show(
-    heddle: &AsyncClient,
+    client: &AsyncClient,
     arguments: &Top,
     terminal: &mut DefaultTerminal,
 ) -> Result<(), Failure> {
@@ -63,10 +62,10 @@ async fn show(
     let mut signals = Signals::listen()?;
     let (view_sender, current_view) = watch::channel(arguments.view);
     let ((sample_sender, mut samples), (_, mut packets)) = (channel(1), channel(1));
-    // Dropping a set aborts its task.
+    // Each `JoinSet` holds one task, which is aborted when the set is dropped.
     let (mut poller, mut tracer) = (JoinSet::new(), JoinSet::new());
     let interval = arguments.interval.duration();
-    poller.spawn(poll_view(heddle.clone(), current_view, sample_sender, interval));
+    poller.spawn(poll_view(client.clone(), current_view, sample_sender, interval));
     let mut redraw = tokio::time::interval(TRACE_REDRAW_INTERVAL);
     let mut last_sample: Option<(View, Instant)> = None;
     loop {
@@ -81,7 +80,7 @@ async fn show(
                         let packet_sender;
                         (packet_sender, packets) = channel(TRACE_QUEUE_LEN);
                         tracer.abort_all();
-                        tracer.spawn(stream_trace(heddle.clone(), filter, packet_sender));
+                        tracer.spawn(stream_trace(client.clone(), filter, packet_sender));
                     }
                     KeyAction::EndTrace => tracer.abort_all(),
                 },
@@ -117,9 +116,8 @@ fn spawn_key_reader() -> UnboundedReceiver<Event> {
     keys
 }
 
-/// Polls the API for the current view.
 async fn poll_view(
-    heddle: AsyncClient,
+    client: AsyncClient,
     mut current_view: watch::Receiver<View>,
     sender: Sender<Sample>,
     interval: Duration,
@@ -127,7 +125,7 @@ async fn poll_view(
     let mut last_view = None;
     loop {
         let (view, now) = (*current_view.borrow_and_update(), Instant::now());
-        let body = heddle.call(Method::GET, &view.path(), None).await;
+        let body = client.call(Method::GET, &view.path(), None).await;
         if sender.send((view, now, body)).await.is_err() {
             return;
         }
@@ -139,9 +137,9 @@ async fn poll_view(
 }
 
 /// Sends the text of each traced packet, and finally the reason that the trace ended.
-async fn stream_trace(heddle: AsyncClient, filter: String, sender: Sender<String>) {
+async fn stream_trace(client: AsyncClient, filter: String, sender: Sender<String>) {
     let stream = async {
-        let mut packets = heddle.lines(&trace::path(&filter)).await?;
+        let mut packets = client.lines(&trace::path(&filter)).await?;
         while let Some(packet) = packets.next().await? {
             // A send fails only when this task is about to be aborted.
             let _ = sender.send(trace::text(&packet).unwrap_or_default()).await;

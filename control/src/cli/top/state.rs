@@ -20,7 +20,6 @@ pub(super) struct State {
     samples: Option<(Value, Option<(Value, f64)>)>,
     /// Only rows that contain this text are shown.
     pub(super) filter: String,
-    /// The index of the highlighted row.
     pub(super) selected: usize,
     /// The open prompt and the text typed so far.
     pub(super) prompt: Option<(Prompt, String)>,
@@ -32,11 +31,8 @@ pub(super) struct State {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Prompt {
-    /// The name of the column to sort by.
     Sort,
-    /// The row filter.
     Filter,
-    /// The packet filter of a trace.
     Trace,
 }
 
@@ -45,7 +41,6 @@ pub(super) enum Prompt {
 pub(super) enum KeyAction {
     Nothing,
     Quit,
-    /// Poll the API for the newly selected view.
     ChangeView,
     /// Start a packet trace with this filter.
     Trace(String),
@@ -57,7 +52,6 @@ impl State {
         Self { view, ..Self::default() }
     }
 
-    /// The current view's sort column, and whether the order is reversed.
     pub(super) fn sorting(&self) -> (usize, bool) {
         self.sorting.get(&self.view).copied().unwrap_or((self.view.default_sort_column(), false))
     }
@@ -209,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_sort_and_filter_the_rows() {
+    fn key_presses_sort_and_filter_the_rows() {
         let mut state = state();
         press(&mut state, ">");
         assert_eq!(reasons(&state), ["storm", "hairpin", "runt"]);
@@ -226,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_switch_view_start_trace_and_quit() {
+    fn key_presses_switch_the_view_start_a_trace_and_quit() {
         let mut state = state();
         assert_eq!(press(&mut state, "3"), KeyAction::ChangeView);
         assert_eq!((state.view, state.table().unwrap().rows.len()), (View::Workers, 0));

@@ -44,7 +44,6 @@ pub(super) struct Row {
     pub(super) detail: String,
 }
 
-/// A cell's text, and its numeric value for sorting.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Cell {
     pub(super) text: String,
@@ -59,7 +58,6 @@ impl View {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// The API path of the view's data.
     pub(super) fn path(self) -> String {
         let limit = (self == Self::Connections).then(|| format!("&limit={MAX_CONNECTIONS}"));
         format!("/v1/{}?names=containers{}", self.name(), limit.unwrap_or_default())
@@ -110,14 +108,13 @@ impl ViewTable {
         });
     }
 
-    /// Keeps the rows that contain `word`.
     pub(super) fn filter(&mut self, word: &str) {
         let has_word = |row: &Row| row.cells.iter().any(|cell| cell.text.contains(word));
         self.rows.retain(|row| word.is_empty() || has_word(row) || row.detail.contains(word));
     }
 }
 
-/// The current and the previous value of a response, or of an object in it.
+/// The latest and the previous sample of an API response, or of one object in it, from which rates are computed.
 struct Samples<V> {
     latest: V,
     previous: Option<V>,
@@ -152,7 +149,7 @@ impl<T> Samples<&T> {
     /// A counter's increase per second. It is zero for a new object or a reset counter.
     fn rate(&self, count: impl Fn(&T) -> u64) -> f64 {
         let delta = self.previous.and_then(|old| count(self.latest).checked_sub(count(old)));
-        number(delta.unwrap_or_default()) / self.seconds
+        count_to_f64(delta.unwrap_or_default()) / self.seconds
     }
 }
 
@@ -187,7 +184,7 @@ fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
         let cells = vec![
             Cell::text(&drop.reason),
             Cell::amount(pair.rate(|drop| drop.count)),
-            Cell::amount(number(drop.count)),
+            Cell::amount(count_to_f64(drop.count)),
             Cell::text(Vec::from_iter(ports).join(", ")),
         ];
         Row { cells, detail: drop.sentence.clone() }
@@ -196,13 +193,14 @@ fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
 }
 
 fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
-    let tsc_hz = number(dataplane::cpu::tsc_frequency());
+    let tsc_hz = count_to_f64(dataplane::cpu::tsc_frequency());
     let rows = samples.pairs(|view| &*view.workers, |worker| worker.worker).map(|pair| {
         let worker = pair.latest;
         let (packets, batches) = (pair.rate(|w| w.packets), pair.rate(|w| w.batches));
         let sleep_s = pair.previous.map(|old| worker.asleep_seconds - old.asleep_seconds);
         let load = sleep_s.map_or(0.0, |sleep_s| (1.0 - sleep_s / pair.seconds).clamp(0.0, 1.0));
-        let ratio = |whole: f64, parts: f64| if parts > 0.0 { whole / parts } else { 0.0 };
+        let ratio =
+            |dividend: f64, divisor: f64| if divisor > 0.0 { dividend / divisor } else { 0.0 };
         let cells = vec![
             Cell::new(worker.worker.to_string(), worker.worker.into()),
             Cell::text(worker.core.map_or("any".to_owned(), |core| core.to_string())),
@@ -231,7 +229,7 @@ fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
             Cell::amount(pair.rate(|peer| peer.rx_bytes) * 8.0),
             Cell::amount(pair.rate(|peer| peer.tx_packets)),
             Cell::amount(pair.rate(|peer| peer.tx_bytes) * 8.0),
-            round_trip.map_or(Cell::text("-"), |us| Cell::new(format!("{us}us"), number(us))),
+            round_trip.map_or(Cell::text("-"), |us| Cell::new(format!("{us}us"), count_to_f64(us))),
         ];
         let (networks, endpoints, mtu) = (peer.networks.join(" "), peer.endpoints, peer.mtu);
         let reason = peer.reason.as_deref().unwrap_or_default();
@@ -265,7 +263,7 @@ fn services_table(view: &services::View) -> ViewTable {
                 Cell::text(&service.service),
                 Cell::text(address.as_deref().unwrap_or("-")),
                 Cell::text(&backend.backend),
-                Cell::amount(number(backend.connections.try_into().unwrap_or(u64::MAX))),
+                Cell::amount(count_to_f64(backend.connections.try_into().unwrap_or(u64::MAX))),
                 Cell::amount(backend.weight.into()),
                 Cell::text(&backend.state),
                 backend.health.as_ref().map_or(Cell::text("-"), Cell::text),
@@ -315,7 +313,7 @@ impl Cell {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "only three digits are shown")]
-fn number(count: u64) -> f64 {
+fn count_to_f64(count: u64) -> f64 {
     count as f64
 }
 

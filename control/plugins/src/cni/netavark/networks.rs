@@ -26,8 +26,8 @@ use super::super::error::{Code, Result};
 
 /// Where Podman keeps a file `NAME.json` for each network, unless `network_config_dir` is set.
 pub const NETWORK_DIRECTORY: &str = "/etc/containers/networks";
-/// The table and key of the record that marks a network. Its value is Podman's name for the network.
-const MARK: (&str, &str) = ("heddle.podman", "network");
+/// The table and key of the record that marks a network as created for Podman. Its value is Podman's name for the network.
+const OWNER_RECORD: (&str, &str) = ("heddle.podman", "network");
 /// How often the watcher looks for a directory that does not exist yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -70,7 +70,8 @@ fn deleted_networks(events: &OwnedFd) -> Vec<String> {
     names
 }
 
-/// Deletes removed networks that are in the way of a new one. Podman creates no network whose name it has.
+/// Deletes leftover networks that Podman has removed and whose name or subnets conflict with a new network.
+/// Podman rejects duplicate names, so a network with the same name must be a leftover.
 pub(super) fn prune_conflicts(client: &Attachments, name: &str, subnets: &[IpNet]) -> Result<()> {
     prune(client, |other, network| {
         other == name || subnets.iter().any(|subnet| network.overlaps(subnet)) && !has_file(other)
@@ -80,8 +81,8 @@ pub(super) fn prune_conflicts(client: &Attachments, name: &str, subnets: &[IpNet
 fn prune(client: &Attachments, is_removed: impl Fn(&str, &NetworkSummary) -> bool) -> Result<()> {
     client.remove_stale(PODMAN_PREFIX)?;
     for network in client.call(AsyncClient::networks)? {
-        let mark = client.call(async |api| api.record(&network.name, MARK).await)?;
-        if mark.is_some_and(|name| is_removed(&name, &network))
+        let owner = client.call(async |api| api.record(&network.name, OWNER_RECORD).await)?;
+        if owner.is_some_and(|name| is_removed(&name, &network))
             && let Err(error) = client.call(async |api| api.delete_network(&network.name).await)
         {
             tracing::warn!(%error, "keeping a network that Podman has removed");
@@ -90,8 +91,8 @@ fn prune(client: &Attachments, is_removed: impl Fn(&str, &NetworkSummary) -> boo
     Ok(())
 }
 
-/// As [`Attachments::network`], for Podman's network `owner`. It marks only a network of its own:
-/// an overlay belongs to other hosts too, and one that `-o name` selects to other networks.
+/// Like [`Attachments::network`], for the Podman network named `owner`. A new network is marked for deletion with `owner`, unless
+/// it is an overlay, which other hosts share, or was selected by `-o name`, so that other Podman networks may share it.
 pub(super) fn find_or_create(
     client: &Attachments,
     owner: &str,
@@ -102,10 +103,10 @@ pub(super) fn find_or_create(
     let is_new = client.call(async |api| api.network(name).await)?.is_none();
     let network = client.network(name, keys, required)?;
     if name != owner {
-        client.call(async |api| api.delete_record(name, MARK).await)?;
+        client.call(async |api| api.delete_record(name, OWNER_RECORD).await)?;
     } else if is_new
         && network.driver != "overlay"
-        && let Err(error) = client.call(async |api| api.put_record(name, MARK, owner).await)
+        && let Err(error) = client.call(async |api| api.put_record(name, OWNER_RECORD, owner).await)
     {
         tracing::warn!(%error, "`podman network rm` will not remove heddle's network `{name}`");
     }

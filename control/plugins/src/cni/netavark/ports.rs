@@ -1,5 +1,5 @@
-//! A container's published ports. netavark passes them to each of its networks, but a host port has
-//! one service, so one endpoint publishes them.
+//! A container's published ports. netavark passes them to each of the container's networks, but a host port
+//! can be published only once, so only one of the container's endpoints publishes them.
 
 use client::AsyncClient;
 use client::objects::HostPort;
@@ -9,31 +9,32 @@ use super::super::attachments::Attachments;
 use super::super::error::Result;
 use crate::publish;
 
-/// The namespace of an endpoint, as the API spells it.
+/// The network namespace of an endpoint, in the form in which the API reports it.
 pub(super) fn netns_of(client: &Attachments, endpoint: &str) -> Result<Option<String>> {
     let ports = client.call(AsyncClient::ports)?;
     Ok(ports.into_iter().find(|port| port.name == endpoint).and_then(|port| port.netns))
 }
 
-/// Publishes the ports at one endpoint in `netns`: if possible in a network that has no parent and is
-/// not internal, and where they already are.
+/// Publishes a container's ports through one of its endpoints in `netns`. It prefers a network without a
+/// parent device, then one that is not internal, and then the endpoint that already publishes them.
 pub(super) fn publish(client: &Attachments, netns: &str, ports: Vec<HostPort>) -> Result<()> {
     let mut endpoints = client.call(AsyncClient::ports)?;
     endpoints.retain(|port| {
         port.name.starts_with(PODMAN_PREFIX) && port.netns.as_deref() == Some(netns)
     });
     let services = client.call(AsyncClient::service_names)?;
-    let publishes = |endpoint: &str| services.contains(&format!("{endpoint}-0"));
+    let has_published_ports = |endpoint: &str| services.contains(&format!("{endpoint}-0"));
     let mut candidates = Vec::new();
     for endpoint in &endpoints {
         let network = client.call(async |api| api.network(&endpoint.network).await)?;
         let network = network.unwrap_or_default();
-        let rank = (network.parent.is_some(), network.internal, !publishes(&endpoint.name));
+        let rank =
+            (network.parent.is_some(), network.internal, !has_published_ports(&endpoint.name));
         candidates.push((rank, &endpoint.name, &endpoint.network));
     }
-    let best = candidates.into_iter().min().filter(|(_, name, _)| !publishes(name));
+    let best = candidates.into_iter().min().filter(|(_, name, _)| !has_published_ports(name));
     let Some((_, name, network)) = best else { return Ok(()) };
-    for previous in endpoints.iter().filter(|endpoint| publishes(&endpoint.name)) {
+    for previous in endpoints.iter().filter(|endpoint| has_published_ports(&endpoint.name)) {
         client.call(async |api| publish::remove(api, &previous.name).await)?;
     }
     client.publish(network, name, ports)
