@@ -17,7 +17,7 @@ pub(crate) struct PendingMigration {
     pub has_no_record: bool,
 }
 
-/// Returns whether `networks` must keep using the shared TAP instead of their own devices, and logs
+/// Returns whether `networks` must keep using the shared link instead of their own devices, and logs
 /// why. With `needs_reload` they always must.
 pub(crate) fn keeps_shared_link(
     networks: &BTreeSet<String>,

@@ -30,7 +30,7 @@ pub struct NetworkDevice {
     pub mac: MacAddr,
     /// The gateway's address in each subnet that the host has a route to.
     pub addresses: Vec<IpNet>,
-    /// Whether the host reaches the network's endpoints through this device. Otherwise it uses the shared TAP, or has no route.
+    /// Whether the host reaches the network's endpoints through this device. Otherwise it uses the shared link, or has no route.
     pub is_on_link: bool,
     /// Whether the device is a Linux bridge.
     pub is_bridge: bool,
@@ -46,7 +46,7 @@ pub struct NetworkDevice {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Forward {
-    /// The published ports, with the placeholder DNAT addresses that are routed to heddle's shared TAP.
+    /// The published ports, with the placeholder DNAT addresses that are routed to heddle's shared link.
     pub publication: Publication,
     /// For each IP version with DNAT: the target of the first port.
     pub sockets: Vec<SocketAddr>,

@@ -25,7 +25,7 @@ pub(crate) struct Record {
     pub previous: SavedSysctls,
     /// The subnets with a route, and their networks.
     pub routed: BTreeMap<IpNet, String>,
-    /// The networks that keep using the shared TAP instead of their own devices, even after a
+    /// The networks that keep using the shared link instead of their own devices, even after a
     /// reboot. `None` in a file written by an earlier release.
     pub shared: Option<BTreeSet<String>>,
 }

@@ -33,7 +33,7 @@ pub struct PeerPaths {
     pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
-    /// The networks that the host routes through the shared TAP, although they have a TAP of their own.
+    /// The networks that the host routes through the shared link, although they have a TAP of their own.
     pub(crate) shared_networks: Arc<BTreeSet<String>>,
     /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,

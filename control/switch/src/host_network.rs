@@ -35,7 +35,7 @@ pub struct HostNetwork {
     pub(crate) host: Host,
     /// The state of the devices at the last update.
     devices: HostDevices,
-    /// Whether this process has decided which networks keep using the shared TAP instead of their own devices.
+    /// Whether this process has decided which networks keep using the shared link instead of their own devices.
     is_migration_decided: bool,
     /// When to check again for published ports that AF_XDP can redirect.
     next_xdp_port_check: Option<Instant>,
@@ -43,7 +43,7 @@ pub struct HostNetwork {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct HostDevices {
-    /// Whether the shared TAP between heddle and the host's kernel is open.
+    /// Whether the shared link between heddle and the host's kernel is open.
     has_link: bool,
     /// The number of per-network TAPs to the host that are open.
     host_ports: usize,
@@ -75,12 +75,12 @@ impl HostNetwork {
         self.host.networks()
     }
 
-    /// The networks created by an earlier release that still reach the host through the shared TAP, not a device of their own.
+    /// The networks created by an earlier release that still reach the host through the shared link, not a device of their own.
     pub fn shared_networks(&self) -> &BTreeSet<String> {
         self.host.shared_networks()
     }
 
-    /// Records that the previous process routed the networks of `model` through the shared TAP.
+    /// Records that the previous process routed the networks of `model` through the shared link.
     pub fn inherit(&mut self, model: &Model) {
         let networks = setup::candidates(model).into_iter().map(|candidate| candidate.network);
         self.host.inherit_networks(networks.collect());
@@ -162,7 +162,7 @@ impl HostNetwork {
 }
 
 impl Switch {
-    /// Moves the networks of an earlier release from the shared TAP to their own devices, unless another
+    /// Moves the networks of an earlier release from the shared link to their own devices, unless another
     /// program's firewall rule matches that TAP. Without `is_requested`, a process decides this only once.
     pub fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {
         self.host_updater().leave_shared_link(is_requested)

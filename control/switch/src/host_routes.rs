@@ -11,7 +11,7 @@ use model::Model;
 pub(crate) struct HostRoutes<'a> {
     /// The subnets with a route, and their networks' names.
     pub routed: &'a BTreeMap<IpNet, String>,
-    /// The networks that the host routes through the shared TAP instead of their own devices.
+    /// The networks that the host routes through the shared link instead of their own devices.
     pub shared: &'a BTreeSet<String>,
 }
 

@@ -63,7 +63,7 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
     let mut devices: Vec<_> = sample
         .map(|device| (&device.name, device.addresses.iter().map(IpNet::trunc).collect()))
         .collect();
-    // Skip a subnet that is only heddle's own address on the shared TAP, if networks have their own devices to evaluate.
+    // Skip a subnet that is only heddle's own address on the shared link, if networks have their own devices to evaluate.
     let is_used =
         |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
     devices

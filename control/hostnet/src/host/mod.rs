@@ -103,19 +103,19 @@ impl Host {
         self.bridges = bridges.into_iter().collect();
     }
 
-    /// The networks created by an earlier release that still reach the host through the shared TAP, not a device of their own.
+    /// The networks created by an earlier release that still reach the host through the shared link, not a device of their own.
     pub fn shared_networks(&self) -> &BTreeSet<String> {
         self.record.shared.as_ref().unwrap_or(&self.migration.networks)
     }
 
-    /// Sets the networks that a previous process routed through the shared TAP. Used only if that process left no `host.json`.
+    /// Sets the networks that a previous process routed through the shared link. Used only if that process left no `host.json`.
     pub fn inherit_networks(&mut self, networks: BTreeSet<String>) {
         if std::mem::take(&mut self.migration.has_no_record) {
             (self.record.shared, self.migration.networks) = (None, networks);
         }
     }
 
-    /// Moves networks from the shared TAP to their own devices, unless other programs' firewall rules match
+    /// Moves networks from the shared link to their own devices, unless other programs' firewall rules match
     /// that TAP. Once that has been refused, only a call with `is_requested` moves them, since rules are
     /// missing briefly while a firewall reloads. Returns whether the networks moved.
     pub fn migrate_shared_networks(
@@ -369,7 +369,7 @@ impl Host {
         (self.devices.handle_link_events(&changes.links) || link_changed, routes)
     }
 
-    /// Configures the per-network devices and then the shared TAP, so that an address that moves between them is never missing.
+    /// Configures the per-network devices and then the shared link, so that an address that moves between them is never missing.
     fn configure_link(&mut self) {
         let has_rules = self.setup.as_ref().is_some_and(|setup| setup.firewall != Firewall::Off);
         let result = self.devices.configure(&self.networks.devices, has_rules);

@@ -178,7 +178,7 @@ fn forward(
     rules
 }
 
-/// The SNAT rules for packets that the host sends to heddle's shared TAP, and the rules that keep
+/// The SNAT rules for packets that the host sends to heddle's shared link, and the rules that keep
 /// the host's own connections off the source ports of heddle's health checks.
 fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
@@ -280,7 +280,7 @@ fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16
     gaps.into_iter().flat_map(split).flatten().collect()
 }
 
-/// Constructors of the two matches for heddle's shared TAP: as the input device, and as the output device.
+/// Constructors of the two matches for heddle's shared link: as the input device, and as the output device.
 fn shared_link_matches(setup: &Setup) -> (impl Fn() -> Match, impl Fn() -> Match) {
     (|| Match::Input(setup.device.clone()), || Match::Output(setup.device.clone()))
 }

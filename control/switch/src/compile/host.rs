@@ -1,4 +1,4 @@
-//! Compiles the tables for traffic to and from the host's kernel, through the per-network TAPs and the shared TAP.
+//! Compiles the tables for traffic to and from the host's kernel, through the per-network TAPs and the shared link.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ pub(crate) fn slot(published: Published) -> u32 {
 }
 
 /// The placeholder address to which the kernel DNATs the published ports of a [`slot`]. `None` if
-/// heddle's shared TAP lacks this IP version.
+/// heddle's shared link lacks this IP version.
 pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAddr> {
     let subnets = &model.networks.get(OUTSIDE)?.spec.subnets;
     let local = subnets.iter().find(|subnet| subnet.is_v4() == is_v4)?.gateway?;
