@@ -72,7 +72,11 @@ impl Host {
             ruleset::guard(device, &versions, &self.networks, &self.docker_bridges)
         };
         let guard = self.record.guarded.as_ref().map(guard);
-        self.install(guard.into_iter().chain(nat).collect())?;
+        let mut tables: Vec<_> = guard.into_iter().chain(nat).collect();
+        if let Some((setup, first)) = setup.zip(tables.first_mut()) {
+            first.add_network_filter(setup, &self.networks);
+        }
+        self.install(tables)?;
         for (is_v4, _) in
             IP_VERSIONS.into_iter().zip(must_enable).filter(|(_, must_enable)| *must_enable)
         {

@@ -30,14 +30,14 @@ pub(crate) fn guard(
     let bridges =
         networks.devices.iter().filter(|device| device.is_bridge).map(|device| device.name.clone());
     let sets = vec![
-        ("networks".to_owned(), Set::Devices(devices)),
+        ("allowed".to_owned(), Set::Devices(devices)),
         ("bridges".to_owned(), Set::DevicePairs(bridges.collect())),
         ("bridged".to_owned(), Set::DynamicDevicePairs),
     ];
     let accept = |condition| Rule::new([condition], Action::Accept);
     let accept_rules = |conditions: Vec<Match>| {
         let by_device =
-            [(Key::Input, "networks"), (Key::Output, "networks"), (Key::InputAndOutput, "bridges")];
+            [(Key::Input, "allowed"), (Key::Output, "allowed"), (Key::InputAndOutput, "bridges")];
         let by_device = by_device.map(|(key, set)| Rule::new([], Action::Accept).if_in(key, set));
         conditions.into_iter().map(accept).chain(by_device)
     };

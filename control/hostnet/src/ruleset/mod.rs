@@ -82,18 +82,23 @@ impl Sets {
             devices.flat_map(|device| device.subnets(is_v4)).map(prefix).collect();
         (!subnets.is_empty()).then(|| self.add(purpose, Set::Prefixes(is_v4, subnets)))
     }
+
+    /// Adds the subnets with SNAT. Returns each IP version (true for IPv4) that has any, with the name of its set.
+    fn add_masqueraded(&mut self, networks: &Networks) -> Vec<(bool, String)> {
+        let add = |is_v4| {
+            let translates = |device: &NetworkDevice| device.routing.translates(is_v4);
+            self.add_subnets("masqueraded", networks, is_v4, translates).map(|set| (is_v4, set))
+        };
+        [true, false].into_iter().filter_map(add).collect()
+    }
 }
 
-/// The table with the NAT rules, and with the filter for traffic that is forwarded into the networks.
+/// The table with the NAT rules.
 pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
     let mut sets = Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(names(networks, |_| true)))]);
     let Published { prerouting, output, mut input, mut postrouting } =
         Published::of(setup, networks, &mut sets);
-    let snat_sets = [true, false].map(|is_v4| {
-        let translates = |device: &NetworkDevice| device.routing.translates(is_v4);
-        sets.add_subnets("masqueraded", networks, is_v4, translates).map(|set| (is_v4, set))
-    });
-    let snat_sets: Vec<_> = snat_sets.into_iter().flatten().collect();
+    let snat_sets = sets.add_masqueraded(networks);
     // No later rule translates a connection from outside into a network.
     let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
     let rule = rule.unless_in(Key::Input, DEVICE_SET).unless(Match::Input(setup.device.clone()));
@@ -107,10 +112,8 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
         Rule::new([condition], Action::Drop).if_in(Key::Input, DEVICE_SET).unless(ESTABLISHED)
     });
     input.splice(..0, loopback.into_iter().filter(|_| networks.on_link().next().is_some()));
-    let forward = forward(setup, networks, &snat_sets, &mut sets);
     let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let mut chains = vec![
-        chain("forward", ChainKind::Filter, Hook::Forward, FILTER_PRIO, forward),
         chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT_PRIO, postrouting),
         chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT_PRIO, prerouting),
         chain("output", ChainKind::Nat, Hook::Output, DNAT_PRIO, output),
@@ -121,13 +124,29 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
     Rules { table, sets: sets.0 }
 }
 
-/// The forward chain. A network accepts only replies and DNATed connections, unless its gateway mode allows more.
-fn forward(
-    setup: &Setup,
-    networks: &Networks,
-    snat_sets: &[(bool, String)],
-    sets: &mut Sets,
-) -> Vec<Rule> {
+impl Rules {
+    /// Puts the filter for traffic that is forwarded into the networks at the start of this table's forward chain. It shares
+    /// that chain with the guard, because each base chain costs about 1 % of a short connection.
+    pub(crate) fn add_network_filter(&mut self, setup: &Setup, networks: &Networks) {
+        let mut sets = Sets(std::mem::take(&mut self.sets));
+        if !sets.0.iter().any(|(name, _)| name == DEVICE_SET) {
+            sets.0.push((DEVICE_SET.to_owned(), Set::Devices(names(networks, |_| true))));
+        }
+        let (chains, mut rules) = (&mut self.table.chains, forward(setup, networks, &mut sets));
+        rules.extend(
+            chains
+                .extract_if(.., |chain| chain.hook == Hook::Forward)
+                .flat_map(|chain| chain.rules),
+        );
+        let (kind, hook) = (ChainKind::Filter, Hook::Forward);
+        chains.insert(0, Chain { name: "forward", kind, hook, priority: FILTER_PRIO, rules });
+        self.sets = sets.0;
+    }
+}
+
+/// A network accepts only replies and DNATed connections, unless its gateway mode allows more. The guard would accept
+/// everything that these rules accept.
+fn forward(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
     // Accept traffic that leaves by the device that it came from: routes via an endpoint, and with `br_netfilter` bridged frames.
@@ -152,7 +171,7 @@ fn forward(
     let drop_invalid = |(is_v4, set): &(bool, String)| {
         Rule::new([invalid()], Action::Drop).if_in(Key::Source(*is_v4), set)
     };
-    rules.extend(snat_sets.iter().map(drop_invalid));
+    rules.extend(sets.add_masqueraded(networks).iter().map(drop_invalid));
     for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
         let modes = [
             (GatewayMode::NatUnprotected, None),
@@ -162,7 +181,8 @@ fn forward(
             let set = sets
                 .add_subnets("open", networks, is_v4, |device| device.routing.mode(is_v4) == mode);
             rules.extend(set.map(|set| {
-                Rule::new(condition, Action::Accept).if_in(Key::Destination(is_v4), &set)
+                let rule = Rule::new(condition, Action::Accept).if_in(Key::Output, DEVICE_SET);
+                rule.if_in(Key::Destination(is_v4), &set)
             }));
         }
     }
@@ -172,6 +192,7 @@ fn forward(
             let address = Match::Destination(prefix(to.ip().into()));
             let ports = Match::DestinationPorts(to.port()..=to.port().saturating_add(span));
             Rule::new([address, Match::Protocol(publication.protocol), ports], Action::Accept)
+                .if_in(Key::Output, DEVICE_SET)
         }));
     }
     rules.extend([drop().if_in(Key::Output, DEVICE_SET), Rule::new([output()], Action::Drop)]);
