@@ -1,7 +1,7 @@
 //! Routing between endpoints and the host's kernel, including over the shared link: the one TAP device that all networks share.
 //!
 //! The host has a route to each subnet in [`HostLink::routes`], and the gateway's address there. That route leads to
-//! the network's own [host port](super::host_port), or to the shared link for a network from before an upgrade. The
+//! the network's own host port, or to the shared link for a network from before an upgrade. The
 //! kernel and the gateway act as one router, so only the kernel decrements the TTL.
 //!
 //! [`HostLink::routes`]: crate::tables::host::HostLink::routes

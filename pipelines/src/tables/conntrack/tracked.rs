@@ -36,8 +36,10 @@ pub(super) struct TrackedAddresses {
 
 impl Default for TrackedAddresses {
     fn default() -> Self {
+        // Built on the heap, since loom's threads have small stacks.
+        let until: Box<[_]> = (0..1 << SLOT_BITS).map(|_| AtomicU32::new(0)).collect();
         Self {
-            until: Box::new([const { AtomicU32::new(0) }; _]),
+            until: until.try_into().expect("one word for each slot"),
             local_return_paths_until: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             backend_ports: Box::default(),
