@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use ::perf::compare;
-use ::perf::document::Document;
 use ::perf::document::diff::Diff;
+use ::perf::document::{self, Document};
 use ::perf::lab::{self, Cancel};
 use ::perf::pipeline::{self, Error, Instructions, Options};
 use clap::builder::PossibleValuesParser;
@@ -296,7 +296,7 @@ impl Output {
         text: &impl fmt::Display,
     ) -> Result<(), Failure> {
         if let Some(directory) = &self.report {
-            document.write(directory).map_err(Failure::of)?;
+            document.write(directory)?;
         }
         if self.json { print(document.json()) } else { print(text) }
     }
@@ -319,6 +319,12 @@ impl Pipeline {
             scaling: self.scaling,
         };
         (output, options)
+    }
+}
+
+impl From<document::Error> for Failure {
+    fn from(error: document::Error) -> Self {
+        Self::of(error)
     }
 }
 
