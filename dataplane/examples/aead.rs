@@ -15,7 +15,7 @@ use dataplane::aead::{AuthError, Backend, Cipher, Key};
 use dataplane::cpu::tsc;
 
 const ROUNDS: usize = 4001;
-/// Packets per round: as many long ones as fit the L1 cache.
+/// Packets per round: as many of the longest packets as fit the L1 cache.
 const PACKETS: usize = 16;
 /// Packet lengths: frames of 64 and 1,434 bytes in VXLAN.
 const LENGTHS: [usize; 2] = [84, 1452];
@@ -61,7 +61,7 @@ fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// TSC cycles per packet to encrypt all packets, and to decrypt them.
+/// Encrypts and then decrypts all packets, and returns the TSC cycles per packet of each step.
 fn measure_round(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
     let mut icvs = [[0; 16]; PACKETS];
     let start = tsc();

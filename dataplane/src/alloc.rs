@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::hint::black_box;
 
 thread_local! {
-    /// The thread's allocations. Without lazy initialisation or a destructor, it is always usable.
+    /// This thread's allocation count. It needs no lazy initialisation or destructor, so the allocator can always access it.
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 

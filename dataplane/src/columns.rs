@@ -38,8 +38,7 @@ pub fn write(
     Ok(())
 }
 
-/// Replaces characters that a terminal would obey, except those in `allowed`, by escapes such as
-/// `\u001b`. JSON keeps its meaning.
+/// Replaces terminal control characters, except those in `allowed`, by escapes such as `\u001b`, which are also valid in JSON strings.
 pub fn escape_controls(text: &str, allowed: &[char]) -> String {
     let is_bidi = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let mut escaped = String::with_capacity(text.len());

@@ -23,7 +23,7 @@ impl Reason {
     /// The first reason number of the forwarding pipeline. Lower numbers belong to the worker loop and the ports.
     pub const FIRST_OF_PIPELINE: u8 = 16;
 
-    /// The reason with this number; numbers beyond [`Reason::COUNT`] fold into the last.
+    /// The drop reason with this number. Numbers from [`Reason::COUNT`] on are clamped to the last reason.
     pub const fn new(number: u8) -> Self {
         Self(if number < LAST_REASON { number } else { LAST_REASON })
     }

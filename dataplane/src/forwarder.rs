@@ -13,10 +13,10 @@ use crate::port::Port;
 use crate::port::af_xdp::{self, AfXdp, Claim, ClaimError, Driven, Umem};
 use crate::time::Nanos;
 
-/// Frames in each queue's fill ring, as in a switch with few ports.
+/// The number of frames in each AF_XDP fill ring: the same as the switch uses when it has few ports.
 const FILL_FRAMES: u32 = 1024;
 
-/// Room for the fill rings, the transmit rings and a batch.
+/// The packet memory's size: enough buffers for the fill rings, the transmit rings and one batch.
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * FILL_FRAMES as usize, runs: 64 };
 
 /// Why a forwarder could not be opened or closed.

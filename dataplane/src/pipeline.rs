@@ -35,9 +35,9 @@ pub enum Verdict {
     Forward(Egress),
     /// Replicate to the ports of a segment that [`Pipeline::copy`] returns.
     Flood(SegmentId, List),
-    /// Transmit on the ingress port, after the packet was rewritten in place.
+    /// Transmit a reply on the ingress port: the pipeline has rewritten the packet in place into its own response.
     Reply(Egress),
-    /// Pass to heddle's host stack, which has this port in the network.
+    /// Pass the packet to heddle's internal IP stack, through that stack's port in the packet's network.
     Punt(PortId),
     /// Pass to another worker, which runs the pipeline from the start.
     Handoff(WorkerId),
@@ -106,7 +106,7 @@ pub trait Pipeline {
     /// Whether the pipeline can split and decrypt GRO-coalesced datagrams with [`open_batches`](Self::open_batches).
     const OPENS_BATCHES: bool = false;
 
-    /// Starts a batch at `now`, and adopts newer tables.
+    /// Called before each batch with the current time. The pipeline switches to the newest forwarding tables here.
     fn begin(&mut self, now: Nanos);
 
     /// Whether batches must be processed with [`Traced`].
@@ -179,7 +179,7 @@ pub trait Pipeline {
     /// The number of entries in a flood list.
     fn copies(&self, flood: (SegmentId, List)) -> usize;
 
-    /// The egress of a flood list's entry, or `None` if this packet skips it.
+    /// The egress for entry `index` of a flood list, or `None` if `packet` must not be copied there.
     fn copy(&self, flood: (SegmentId, List), index: usize, packet: &Packet) -> Option<Egress>;
 
     /// Runs `wait` in an RCU quiescent state: the worker uses no tables meanwhile, and no grace period waits for it.

@@ -38,7 +38,7 @@ mod loom_tests;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-/// The number of a publication, counted from one; never reused.
+/// The version number of a published snapshot. It counts from one, and is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct Generation(u64);
@@ -147,8 +147,7 @@ impl<T> Publication<T> {
     /// Whether every worker has reported `generation` or a newer one, or is offline. No worker then
     /// uses anything that was unreachable when `generation` was published.
     pub fn quiesced(&self, generation: Generation) -> bool {
-        // Orders the earlier store of the generation before the loads of the reports: see the
-        // module documentation.
+        // The fence orders the store of the new generation before the loads of the workers' generations: see the module documentation.
         fence(Ordering::SeqCst);
         self.shared.generations.iter().all(|report| report.load(Ordering::Acquire) >= generation.0)
     }
@@ -162,7 +161,7 @@ impl<T> Publication<T> {
             snapshots.retired.extract_if(.., |old| Arc::strong_count(old) == 1).collect();
         let remaining = snapshots.retired.len();
         drop(snapshots);
-        // Freed outside the mutex: a worker that takes a snapshot doesn't wait for it.
+        // Free the snapshots after unlocking the mutex, so that a worker that needs the mutex does not wait for that.
         drop(unused_snapshots);
         remaining
     }
@@ -192,7 +191,7 @@ impl<T> Publication<T> {
 
 impl<T> Shared<T> {
     fn lock(&self) -> MutexGuard<'_, Snapshots<T>> {
-        // No critical section can leave a partial change behind.
+        // Ignoring lock poisoning is safe: no critical section can leave a partial change behind.
         self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -249,7 +248,7 @@ impl<T> Subscriber<T> {
     /// Runs `sleep` in a quiescent state, so that no grace period waits for this worker, and then adopts the newest snapshot. The
     /// mutable borrow keeps `sleep` from using the snapshot. Like [`Subscriber::refresh`], call it only between batches.
     pub fn offline<R>(&mut self, sleep: impl FnOnce() -> R) -> R {
-        // Release: all earlier reads of shared tables are over before control sees this.
+        // The release store completes this worker's reads of shared tables before the control thread sees it as offline.
         self.report(OFFLINE);
         let result = sleep();
         self.go_online();

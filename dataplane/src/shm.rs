@@ -160,7 +160,7 @@ mod tests {
     fn shared_memory_pages_are_allocated_only_when_touched() {
         let lines = SharedLines::create("heddle-test", LAYOUT, 1 << 24).unwrap();
         assert_eq!(std::ptr::from_ref(&lines[0]).addr() % 64, 0);
-        // `st_blocks` counts 512 bytes; the header may have got a huge page.
+        // `st_blocks` is in units of 512 bytes. Allow 2 MiB, since the header may be backed by a huge page.
         assert!(fstat(lines.fd().unwrap()).unwrap().st_blocks <= (2 << 20) / 512);
     }
 

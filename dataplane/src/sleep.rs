@@ -184,7 +184,7 @@ mod loom_tests {
 
     fn check_wake_ups(producers: u32) {
         let mut model = loom::model::Builder::new();
-        // With two producers, all interleavings would take hours.
+        // Bound the preemptions, since exploring all interleavings of two producers would take hours.
         model.preemption_bound = Some(3);
         model.check(move || {
             let doorbell = Arc::new(Doorbell::new(Event::default()));

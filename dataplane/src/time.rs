@@ -45,8 +45,7 @@ impl From<Nanos> for Duration {
 pub struct Tick(pub u32);
 
 impl Tick {
-    /// Seconds from this tick to `now`; zero if this tick is later, since the clocks of two
-    /// workers need not step together.
+    /// Seconds from this tick to `now`; zero if this tick is later, since two workers may read the clock at different times.
     #[inline(always)]
     pub const fn age(self, now: Self) -> u32 {
         let distance = now.0.wrapping_sub(self.0);

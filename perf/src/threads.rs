@@ -1,8 +1,8 @@
-//! Scoped threads that pass their panics on.
+//! Helpers for scoped threads that propagate a thread's panic to the caller.
 
 use std::thread::{self, ScopedJoinHandle};
 
-/// Waits for a thread, and passes on its panic.
+/// Waits for a thread and returns its result. If the thread panicked, resumes the panic on the calling thread.
 pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

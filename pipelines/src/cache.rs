@@ -78,7 +78,7 @@ pub(crate) fn record(
     let old_headers = note_miss(state, packet);
     let allowed_misses = u32::from(is_from_non_backend(from, addresses, packet));
     let step = walk(state, packet);
-    // Only a bridged packet reaches the end of the slow path.
+    // Only bridged packets are cached: every other outcome leaves the slow path early, with `Break`.
     if let Continue(Verdict::Forward(egress)) = step
         && has_static_macs(from)
         && !published::is_from_host(from, addresses)
@@ -91,7 +91,7 @@ pub(crate) fn record(
     step
 }
 
-/// The MTU check and [`acl::deliver`] for a run of packets, with the cache.
+/// Applies the MTU check and the receiver's ACL ([`acl::deliver`]) to packets for one port, skipping both on a flow cache hit.
 #[inline(never)]
 pub(crate) fn deliver(
     state: &mut WorkerState,

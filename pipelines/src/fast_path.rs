@@ -106,7 +106,7 @@ fn parse_run(
         (Role::Tunnel(_), Some((underlay, was_sealed)), Some(mark))
             if was_sealed || !from.sealed =>
         {
-            // One loop per IP version, in which the offsets are constants.
+            // A separate loop is compiled for each IP version, so that the header offsets are constants.
             let port = underlay.port;
             match underlay.address {
                 IpAddr::V4(local) => parse(state, from, filter, packets, frames, move |packet| {
@@ -170,7 +170,7 @@ fn parse(
     packets.iter_mut().zip(frames).map_while(|(packet, frame)| accept(packet, frame)).count()
 }
 
-/// The layers, the source address and the payload of a packet that is no fragment.
+/// Parses an unfragmented IP packet into its layer offsets, source address and payload.
 #[inline(always)]
 fn ip_header(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
     let packet = frame.get(ethernet::HEADER_LEN..)?;
@@ -179,7 +179,7 @@ fn ip_header(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
         Some((plain_ipv4(frame, ethertype)?, Address::v4(ip.source_address), transport))
     } else {
         let (ip, transport) = split::<ipv6::Header>(packet)?;
-        // An IPv4-mapped source would pass for the IPv4 address.
+        // Rejects an IPv4-mapped IPv6 source, which anti-spoofing would mistake for the IPv4 address.
         let address = Some(Address::v6(ip.source_address)).filter(|address| !address.is_v4())?;
         Some((plain_ipv6(frame, ethertype)?, address, transport))
     }
@@ -214,7 +214,7 @@ fn prefetch(state: &WorkerState, tables: &Tables, from: &Origin<'_>, frames: &[F
     }
 }
 
-/// Accepts the frames whose sender passes anti-spoofing and needs no MAC learning.
+/// The number of leading frames whose sender passes anti-spoofing and needs no MAC learning.
 fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[Frame]) -> usize {
     if let Some(identity) = from.port.identity.as_deref() {
         let mac = identity.mac.to_u64();
@@ -246,7 +246,7 @@ fn take_while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[F
     &frames[..refused_index.unwrap_or(frames.len())]
 }
 
-/// Accepts frames that fit the port of their destination, and appends their verdicts.
+/// Appends a verdict for each leading frame whose destination is known, reachable and within the MTU. Returns their number.
 #[inline(never)]
 fn forward(
     state: &WorkerState,

@@ -39,8 +39,8 @@ struct Stage {
 
 const STAGES: [Stage; 4] = [HOST, ACL, NAT, RETURN_PATH];
 
-/// The [`gateway`](crate::gateway) stage reads the frames of the host's kernel, packets for the ports that heddle reserves at the gateway's
-/// and the peers' addresses, and packets that need SNAT towards the kernel.
+/// The packets that the [`gateway`](crate::gateway) stage inspects: frames from the host's kernel, packets for heddle's reserved ports at
+/// the gateway's and the peers' addresses, and packets that need SNAT towards the kernel.
 const HOST: Stage = Stage {
     selection: |_, from| Selection::all_if(from.port.bars.is_host_port()),
     reads_packet: |_, _, _| true,
@@ -57,7 +57,7 @@ const HOST: Stage = Stage {
     is_cacheable: false,
 };
 
-/// [`acl`](crate::acl): every packet of an endpoint that has a policy.
+/// The [`acl`](crate::acl) stage inspects every packet of an endpoint that has a policy.
 const ACL: Stage = Stage {
     selection: |_, from| Selection::all_if(from.is_ruled()),
     reads_packet: |_, _, _| true,
@@ -65,8 +65,8 @@ const ACL: Stage = Stage {
     is_cacheable: true,
 };
 
-/// [`nat`](crate::nat): packets to and from backends, ICMP errors, and fragments. An entry can outlive its backend
-/// in the tables, so the ports of replies are those that conntrack has seen.
+/// The [`nat`](crate::nat) stage inspects packets to and from backends, ICMP errors, and fragments. Replies are selected by the ports that
+/// conntrack has seen, since an entry can outlive its backend's configuration.
 const NAT: Stage = Stage {
     selection: |state, from| match from.services {
         Some(services) => Selection::Some(Ports {
@@ -101,8 +101,8 @@ const NAT: Stage = Stage {
     is_cacheable: true,
 };
 
-/// The [`return_path`](crate::nat::return_path) stage, and other conntrack entries that the configuration does not predict: they read the
-/// packets of the addresses that conntrack has marked as tracked.
+/// The [`return_path`](crate::nat::return_path) stage inspects the packets of addresses that conntrack has marked as tracked. This also
+/// covers other conntrack entries that cannot be derived from the configuration.
 const RETURN_PATH: Stage = Stage {
     selection: |state, _| match state.connections.has_local_return_paths(state.tick) {
         true => Selection::Some(Ports::ALL),
@@ -239,7 +239,7 @@ impl Selection<'_> {
 impl Ports<'_> {
     const ALL: Self = Self { sources: &port_filter::ALL, destinations: &port_filter::ALL };
 
-    /// Whether a whole TCP or UDP packet with these ports is selected.
+    /// Whether an unfragmented TCP or UDP packet with these ports may need a stateful stage.
     #[inline(always)]
     pub(crate) fn select(self, [source, destination]: [U16; 2]) -> bool {
         self.sources.may_contain(source.get()) || self.destinations.may_contain(destination.get())
@@ -247,7 +247,7 @@ impl Ports<'_> {
 }
 
 impl Flow {
-    /// `None` if the frame ends before its ports.
+    /// Reads a frame's protocol, addresses and ports; `None` if the frame is truncated.
     #[inline(always)]
     fn of(frame: &[u8], Layers { kind, l3, l4, protocol, .. }: Layers) -> Option<Self> {
         let is_fragment =

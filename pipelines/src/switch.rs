@@ -25,7 +25,7 @@ use crate::packet::rewrite::has_ports;
 use crate::tables::{Role, Tables, conntrack};
 use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
 
-/// The packets that are ready for forwarding. If decryption rejected the packet after them, also its verdict and the remaining packets.
+/// The result of decrypting a batch: the leading cleartext packets and, if one was rejected, its verdict and the packets after it.
 type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
 
 type SharedConntrackTable = std::sync::Arc<conntrack::Table>;
@@ -65,7 +65,7 @@ impl Switch {
         self.fast_path_packets
     }
 
-    /// Uses these conntrack tables from now on: that of NAT, and that of ACLs. Returns the previous ones.
+    /// Replaces the NAT and the ACL conntrack table, and returns the previous ones.
     pub fn set_conntrack(
         &mut self,
         [nat, acl]: [SharedConntrackTable; 2],
@@ -183,7 +183,7 @@ impl Switch {
         batch.iter().for_each(Packet::prefetch);
 
         let mut installer = self.installer.as_deref_mut().filter(|_| offload_port.is_some());
-        // The most packets that the fast path is offered. It bounds the parsing that a later refusal wastes.
+        // Limits how many packets the fast path parses at once, since the work on those after a rejected packet is wasted.
         let mut window = BATCH;
         while let Some(first) = batch.first() {
             let origin = Origin::of(tables, first);

@@ -120,7 +120,7 @@ pub(crate) fn decide<T: Trace>(
     Continue(Verdict::Forward(egress))
 }
 
-/// Prepares one copy or one segment for transmission.
+/// Runs the egress steps for one outgoing frame: a unicast packet, a flood copy or a GSO segment.
 #[inline(always)]
 pub fn emit<T: Trace>(
     state: &mut WorkerState,

@@ -1,4 +1,4 @@
-//! Writes the fixtures of a release with its binary. README.md says how to run it.
+//! Generates a release's compatibility fixtures by running that release's binary. README.md says how to run this program.
 
 #[expect(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/end_to_end/released/hosts.rs"]
@@ -81,8 +81,8 @@ fn write_schemas(release: &Release, binary: &Path) {
     }
 }
 
-/// The released binary accepts every-key.toml, and each key of its schema is in that file of some
-/// release. One file is not enough, because some keys exclude each other.
+/// Checks that the released binary accepts every-key.toml, and that each key of its schema appears in the every-key.toml of some release.
+/// One file is not enough, because some keys exclude each other.
 fn check_every_key(release: &Release, binary: &Path, schema: &Value) {
     release.check_configuration(binary);
     let files =
@@ -139,7 +139,7 @@ fn archive(name: &str, pair: &HostPair) {
     );
 }
 
-/// Starts the released binary from an archive, as the tests start today's, and records its objects.
+/// Starts the released binary from an archived state directory, as the tests start the current binary, and records its objects.
 fn reopen<'s>(name: &str, pair: &'s HostPair, binary: &Path) -> Host<'s> {
     fs::create_dir(pair.state()).unwrap();
     stdout_of(

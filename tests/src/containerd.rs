@@ -38,7 +38,7 @@ impl Containerd {
         symlink(heddle(), path("plugins/heddle")).unwrap();
         symlink(Path::new(DEBIAN_PLUGINS).join("tuning"), path("plugins/tuning")).unwrap();
         fs::copy("/bin/busybox", path("image/bin/busybox")).unwrap();
-        // Creates a hard link for each applet.
+        // `busybox --install` creates a hard link for each BusyBox command.
         stdout_of(Command::new(path("image/bin/busybox")).arg("--install").arg(path("image/bin")));
         let settings = format!(
             "version = 2\nroot = {:?}\nstate = {:?}\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n\

@@ -128,7 +128,7 @@ impl Engine {
         command.arg("--data-root").arg(path("data")).arg("--exec-root").arg(path("exec"));
         command.arg("--pidfile").arg(path("pid")).arg("--host").arg(self.address());
         command.args(["--bridge=none", "--storage-driver=vfs"]);
-        // On the machine's bus, the engine would configure the firewalld of another namespace.
+        // Uses a private D-Bus address: on the system bus, the engine would configure the firewalld of another namespace.
         command.env("DBUS_SYSTEM_BUS_ADDRESS", format!("unix:path={}", path("no-bus").display()));
         if !self.is_in_swarm {
             command.arg("--live-restore");

@@ -97,7 +97,7 @@ pub fn env_number<T: std::str::FromStr>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, parse)
 }
 
-/// `short` in a default `tests/run`, which sets `HEDDLE_SHORT_FORMS`, and otherwise `full`.
+/// Selects a test's size: `short` if `HEDDLE_SHORT_FORMS` is set, as `tests/run` does by default, and otherwise `full`.
 pub fn short_or_full<T>(short: T, full: T) -> T {
     if std::env::var_os("HEDDLE_SHORT_FORMS").is_some() { short } else { full }
 }
@@ -162,15 +162,15 @@ pub fn wait_for_eq<T: PartialEq + Debug>(what: &str, expected: &T, mut sample: i
     assert_eq!(actual, *expected, "{what}");
 }
 
-/// Sleeps longer as a wait goes on: an attempt often starts a process, and takes CPU time from what it waits for.
+/// Sleeps between polls, with backoff: a poll often starts a process, which takes CPU time from the operation being awaited.
 fn pause_polling(started: Instant) {
     thread::sleep(
         (started.elapsed() / 4).clamp(Duration::from_millis(2), Duration::from_millis(250)),
     );
 }
 
-/// A file lock that serialises the tests that share a temporary directory, and so `/run`. Under
-/// nextest, `tests/isolate` gives each test its own.
+/// A file lock that serialises tests that share a temporary directory and therefore also `/run`. Under nextest, `tests/isolate` gives each
+/// test its own directories.
 #[derive(Debug)]
 pub struct TestLock {
     _file: File,

@@ -9,7 +9,7 @@ use perf::lab::machine;
 use crate::engine::search_path;
 use crate::{heddle, result_of, within};
 
-/// A network namespace with its own mount, UTS and PID namespaces. Dropping it is a power failure.
+/// A simulated host: a network namespace with its own mount, UTS and PID namespaces. Dropping it simulates a power failure.
 #[derive(Debug)]
 pub struct Machine(machine::Machine);
 

@@ -19,7 +19,7 @@ use crate::{eventually, wait_until};
 
 /// Operations inside a network namespace.
 pub trait Namespace {
-    /// The namespace itself.
+    /// The underlying network namespace handle.
     fn as_netns(&self) -> &Netns;
 
     /// Another handle to the namespace, which does not borrow the testbed.

@@ -85,7 +85,7 @@ impl Paced {
         Arrivals { sent, received: self.receiver.join().unwrap() }
     }
 
-    /// As [`Paced::stop`], once more than `count` datagrams have been sent, however fast the test was.
+    /// Waits until more than `count` datagrams have been sent, and then calls [`Paced::stop`].
     pub fn stop_after(self, count: u64) -> Arrivals {
         wait_until("the flow sends enough datagrams", || self.progress.0.sent.load(SeqCst) > count);
         self.stop()
@@ -166,7 +166,7 @@ fn receive(server: &UdpSocket, progress: &Progress) -> Vec<u64> {
     let mut received = Vec::new();
     let mut quiet_since = Instant::now();
     loop {
-        // Decided before the read, so that a delay of this thread cannot count as a loss.
+        // The timeout is checked before the socket is read, so that a scheduling delay of this thread is not counted as packet loss.
         let timeout = if progress.in_flight() == 0 { REORDER_TIMEOUT } else { TIMEOUT };
         let has_timed_out = progress.has_stopped.load(SeqCst)
             && (received.len() as u64 == progress.sent.load(SeqCst)

@@ -109,7 +109,7 @@ pub(crate) fn defaults_to_taps() -> bool {
     std::env::var_os("HEDDLE_TAPS").is_some()
 }
 
-/// The line for the `host.offload` that `HEDDLE_OFFLOAD` requests. It is empty if the settings in `host` have that key.
+/// The `offload` line of `[host]` that the variable `HEDDLE_OFFLOAD` requests. Empty if `host` already sets that key.
 pub(crate) fn offload_line(host: &str) -> String {
     let setting = std::env::var("HEDDLE_OFFLOAD").ok().filter(|_| !host.contains("offload"));
     setting.map(|setting| format!("offload = \"{setting}\"\n")).unwrap_or_default()
@@ -141,7 +141,7 @@ impl Plan {
         Self { host: settings.to_owned(), ..self }
     }
 
-    /// Sets the tables that follow those of the ports.
+    /// Sets extra TOML tables, which are appended after the `[[port]]` tables.
     #[must_use]
     pub fn tables(self, tables: &str) -> Self {
         Self { tables: tables.to_owned(), ..self }
@@ -235,7 +235,7 @@ impl Plan {
         Self::address_of(number, u8::try_from(position + 2).expect("fewer than 254 ports"), family)
     }
 
-    /// The address with the last part `host` in a network. Networks are numbered from 1.
+    /// The IP address with the host part `host` in a network's subnet. Networks are numbered from 1.
     pub fn address_of(network: u8, host: u8, family: Family) -> IpAddr {
         match family {
             Family::V4 => [10, 200, network, host].into(),
@@ -285,7 +285,7 @@ impl Plan {
 }
 
 impl Driver {
-    /// The keys of the network with this number.
+    /// The TOML lines that configure the network with this number.
     fn keys(self, number: u8) -> String {
         let subnets = format!("subnets = [\"10.200.{number}.0/24\", \"fd00:200:{number}::/64\"]");
         match self {
@@ -296,7 +296,7 @@ impl Driver {
     }
 }
 
-/// The table of a service in the network `web`, with these further keys.
+/// The `[[service]]` TOML table of a service in the network `web`, with the additional settings in `keys`.
 pub fn service_table(name: &str, keys: Value) -> String {
     let keys = toml::Table::try_from(keys).unwrap();
     let lines: String = keys.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();

@@ -25,9 +25,9 @@ const EXPERIMENTAL_ETHERTYPE: u16 = 0x88b5;
 
 const PAYLOAD_LEN: usize = 67;
 
-/// The type of customer VLAN tags.
+/// The TPID of an 802.1Q (customer) VLAN tag.
 pub const CUSTOMER: u16 = 0x8100;
-/// The type of service VLAN tags.
+/// The TPID of an 802.1ad (service) VLAN tag.
 pub const SERVICE: u16 = 0x88a8;
 
 /// A VLAN tag: its TPID, and its TCI with priority, drop eligibility and VLAN ID.

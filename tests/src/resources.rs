@@ -64,7 +64,7 @@ impl Resources {
 }
 
 impl BpfObjects {
-    /// Adds the objects to which a process has a descriptor or a link, and the maps of those programs.
+    /// Records the BPF objects that a process holds through a file descriptor or a BPF link, and the maps that those programs use.
     pub fn record(&mut self, pid: u32) {
         for file in fs::read_dir(format!("/proc/{pid}/fdinfo")).expect("the process").flatten() {
             // The descriptor may have been closed meanwhile.
@@ -80,7 +80,7 @@ impl BpfObjects {
         self.maps.extend(programs.filter_map(|program| program.map_ids().ok()?).flatten());
     }
 
-    /// The numbers of these programs and maps that the kernel still has.
+    /// How many of the recorded BPF programs and maps are still loaded in the kernel.
     pub fn remaining(&self) -> (usize, usize) {
         let programs =
             loaded_programs().flatten().filter(|program| self.programs.contains(&program.id()));

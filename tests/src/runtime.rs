@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::{DEVICE, Namespace, heddle, output_with_input};
 
-/// Executes plug-ins from a private directory, which links to heddle, or from Debian's.
+/// Executes plug-ins from a private directory that links to heddle, or else from Debian's CNI plug-in directory.
 #[derive(Debug)]
 pub struct Runtime {
     plugins: TempDir,
@@ -31,7 +31,7 @@ impl Runtime {
         self.call(&Self::variables(command, target.netns_name(), target.path(), DEVICE), config)
     }
 
-    /// The environment of a request.
+    /// The `CNI_*` environment variables of one plug-in call.
     pub fn variables<'a>(
         command: &'a str,
         container: &'a str,

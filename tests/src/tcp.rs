@@ -66,12 +66,11 @@ impl Streams {
         let (client, server, address) = (pair.client.reopen(), pair.server.reopen(), pair.address);
         let thread = thread::spawn(move || {
             let pair = Pair { client: &client, server: &server, address };
-            // The time limit only ends the streams of a failed test.
+            // The duration is only an upper bound, which ends the streams if the test fails before it stops them.
             let (amount, direction) = (Amount::Time(8 * TIMEOUT), Direction::ClientSends);
             let plan = Bulk { streams: counters.len(), amount, direction, verify: Some(67) };
             let record = |stream: usize, bytes| counters[stream].store(bytes, Relaxed);
-            // An outage of a second, and one retransmission that the other streams push out of a full
-            // receive queue, silence a stream for over 3 s.
+            // The stall timeout is long: a 1 s outage plus one retransmission dropped at a full receive queue stalls a stream for over 3 s.
             let watch = Watch { is_enough: &stop, received: &record, stall: TIMEOUT };
             tcp::bulk_with(&pair, &plan, &Cancel::new(), watch).unwrap()
         });

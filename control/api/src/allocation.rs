@@ -18,7 +18,7 @@ const MAX_RETRIES: usize = 8;
 /// Maximum number of allocation requests per object: one for each address, and for each
 /// published port, including those of ingress-mode ranges.
 const MAX_REQUESTS: usize = 128;
-/// How long hosts may take to leave an unused network, and the retry interval meanwhile.
+/// Timeout for hosts to leave an unused network that is being removed. The next constant is the retry interval during that wait.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -49,7 +49,7 @@ impl Api {
         Ok(())
     }
 
-    /// Returns false if the network does not belong to the cluster.
+    /// Removes a network through the cluster's managers. Returns false if the network does not belong to the cluster.
     pub(crate) async fn remove_cluster_network(&self, name: &str) -> Result<bool, ApiResponse> {
         let local_blocks = self.daemon.borrow_mut().give_up(name)?;
         let Some(local_blocks) = local_blocks else { return Ok(false) };
@@ -59,7 +59,7 @@ impl Api {
         }
         let (start, request) =
             (Instant::now(), AllocRequest::RemoveNetwork { name: name.to_owned() });
-        // Hosts that have just removed their last endpoint are about to leave the network.
+        // Retry for a while: a host that has just removed its last endpoint is still in the network, but is about to leave it.
         while let Err(error) = self.request_grant(request.clone()).await {
             let is_in_use = matches!(error, GrantError::Refused(AllocError::InUse { .. }));
             if !is_in_use || start.elapsed() > LEAVE_TIMEOUT {

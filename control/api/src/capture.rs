@@ -38,7 +38,7 @@ impl CaptureState {
 
 /// Polling interval of the workers' rings while they are empty.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Bytes read and sent at a time.
+/// Maximum bytes of pcapng that are read from the rings and sent to the client at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Chunks queued for the client.
 const QUEUE_LEN: usize = 8;
@@ -115,10 +115,10 @@ impl ActiveCapture {
         self.chunks.send_timeout(chunk.into(), CLIENT_TIMEOUT).await.is_ok()
     }
 
-    /// Stops the workers' copying, and allows the next capture to start.
+    /// Tells the workers to stop copying frames, and allows the next capture to start.
     fn stop(&mut self) -> Option<Capture> {
         let capture = self.capture.take()?;
-        // The daemon is never borrowed while a task is polled or dropped.
+        // This borrow succeeds in practice: no borrow of the daemon is held while a task is polled or dropped.
         if let Ok(daemon) = self.daemon.try_borrow() {
             capture.stop(daemon.switch());
         }

@@ -19,7 +19,7 @@ use super::{Api, body, wait_while};
 
 /// How long a response waits for a change of membership to reach the daemon.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a manager's `join` takes at most. Clients wait for 30 s.
+/// Timeout for a host to join as a manager. It is below the 30 s after which API clients time out.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(27);
 
 /// The body of `join`.
@@ -94,7 +94,7 @@ impl Api {
             }
             _ => self.parse_command(method, action, body)?,
         };
-        // A manager has all of the cluster's secrets.
+        // Adding a manager requires root, because a manager holds all of the cluster's secrets.
         let makes_manager =
             matches!(command, AdminCommand::Token(Manager, _) | AdminCommand::Appoint(_, Manager));
         if makes_manager && role < Role::Root {

@@ -34,7 +34,7 @@ pub struct ProbedPaths {
 }
 
 impl Api {
-    /// Describes what the daemon needs from its host.
+    /// Handles `GET /v1/doctor`: returns the devices, ports, networks and peers that `heddle doctor` checks.
     pub(crate) async fn setup(&self) -> Reply {
         let mut setup = setup(&self.daemon.borrow());
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
@@ -95,7 +95,7 @@ fn setup(daemon: &Daemon) -> Setup {
     setup
 }
 
-/// The device of a port, if it is one of the host's own.
+/// The device of a port, if it is an existing host device rather than one that heddle created.
 fn host_device(port: show::ports::Port) -> Option<Device> {
     let show::ports::Port { name, kind, io, device, netns, reason, .. } = port;
     let is_host_device = matches!(&*kind, "underlay" | "uplink" | "device") && netns.is_none();

@@ -88,7 +88,7 @@ pub struct Api {
     viewer_slots: Semaphore,
     /// Limits the clients that watch plugin data.
     watcher_slots: Arc<Semaphore>,
-    /// Held by the running trace.
+    /// A semaphore that the running packet trace holds, so that only one runs at a time.
     trace_slot: Arc<Semaphore>,
     capture_state: Rc<Cell<capture::CaptureState>>,
     /// Serialises the port conflict search and the cluster health check.
@@ -132,7 +132,7 @@ impl Api {
             };
             tokio::select! {
                 biased;
-                // Checked first: after a hot restart, later clients belong to the new process.
+                // Check for shutdown before accepting: after a hot restart, the new process must get all further clients.
                 () = shutdown.notified() => break,
                 Some(_) = clients.join_next() => {}
                 (next_client, permit) = next_client => match next_client {
@@ -150,7 +150,7 @@ impl Api {
                 },
             }
         }
-        // A running capture ends with a complete file.
+        // End a running capture cleanly, so that its client gets a complete pcapng file.
         api.capture_state.set(api.capture_state.get().ending());
         let drain = async { while clients.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, drain).await;
@@ -185,7 +185,7 @@ impl Api {
                     return;
                 }
                 () = tokio::time::sleep(CLIENT_TIMEOUT) => {
-                    // A stream has its own timeout for a client that stops reading.
+                    // Streamed responses are exempt from this timeout: they have their own for a client that stops reading.
                     if !is_streaming.get() {
                         return;
                     }

@@ -38,7 +38,7 @@ impl Api {
         let retry_body = is_removing.then(|| body.clone());
         let result = self.daemon.borrow_mut().create(kind, body);
         let name = match (result, retry_body) {
-            // A service that the cluster has removed keeps its name, addresses and ports for a moment.
+            // A service that is being removed briefly keeps its name, addresses and ports, so wait for the removal and retry.
             (Err(_), Some(body)) => {
                 self.wait_for_service_removals().await;
                 self.daemon.borrow_mut().create(kind, body)?
@@ -143,13 +143,13 @@ impl Api {
                 tracing::warn!(name, error, "the service still belongs to this host");
                 Ok(())
             }
-            // If another host created it first, this host's service is replaced or takes precedence here.
+            // Not an error if another host created the service first: the local one is then replaced, or takes precedence on this host.
             result => result.map(drop),
         }
     }
 
-    /// Asks the managers to apply a change to an object with this `revision`. Returns false if the
-    /// object had another revision. Either way, this host then has the object's new revision.
+    /// Asks the managers to apply `change` if the object is still at `revision`, and returns false if it is not. In both cases, waits for
+    /// the object's new revision to reach this host.
     async fn commit(
         &self,
         change: &CatalogChange,

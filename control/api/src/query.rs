@@ -18,7 +18,7 @@ pub fn encode(text: &str) -> String {
 pub(crate) fn value(query: Option<&str>, key: &str) -> Option<String> {
     let mut pairs = query?.split('&').filter_map(|pair| pair.split_once('='));
     let text = pairs.find(|(name, _)| *name == key)?.1.replace('+', " ");
-    // The decoder would pass a malformed escape through unchanged.
+    // Reject malformed percent escapes here, because the decoder would pass them through unchanged.
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     if !text.split('%').skip(1).all(is_escape) {
         return None;
@@ -26,7 +26,7 @@ pub(crate) fn value(query: Option<&str>, key: &str) -> Option<String> {
     Some(percent_decode_str(&text).decode_utf8().ok()?.into_owned())
 }
 
-/// The numeric value of `key`, if it is present. Any other value is status 400.
+/// Parses the value of `key` as a number; `None` if the key is absent. A value that is not a number gives status 400.
 pub(crate) fn number<T: FromStr>(query: Option<&str>, key: &str) -> Result<Option<T>, ApiResponse> {
     let Some(text) = value(query, key) else { return Ok(None) };
     text.parse()

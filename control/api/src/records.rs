@@ -21,12 +21,12 @@ use super::{Api, CLIENT_TIMEOUT, body, query};
 
 /// Maximum number of watchers. Each occupies an API connection, so it is below the client limit.
 pub(crate) const MAX_WATCHERS: usize = 32;
-/// Changes within this time are combined, which bounds a watcher's share of the control thread.
+/// Record changes within this interval are sent together, which limits the control thread time that one watching client uses.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Lines queued for a watcher.
+/// Capacity of the queue of JSON lines to a watching client.
 const QUEUE_LEN: usize = 64;
 
-/// A table, or one key in it.
+/// The target of a request for plugin data: a table, or one key in that table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordPath<'a> {
     network: &'a str,
@@ -136,7 +136,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Sends differences until the client, the daemon or the network is gone.
+    /// Streams the table's changes until the client disconnects, the daemon stops or the network is removed.
     async fn run(self) -> Option<()> {
         let mut changes = self.daemon.upgrade()?.borrow().watch_tables();
         let mut last_table = self.send_changes(&Table::new()).await?;

@@ -131,7 +131,7 @@ impl<'a> Target<'a> {
     /// The minimum role. Read-only clients must not see packet contents or keys.
     fn role(&self, method: &Method) -> Role {
         match self {
-            // Binding a member to a swarm node can make it a manager.
+            // Binding a cluster member to a swarm node requires root, because it can promote that member to manager.
             Self::Secrets | Self::Upgrade | Self::Swarm(Some("nodes")) => Role::Root,
             Self::Cluster("backup" | "recover" | "rotate-ca") => Role::Root,
             Self::Topic(_)

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::response::{ApiResponse, Reply};
 use super::{Api, body};
 
-/// The most services that one request changes, so that it ends within the client's timeout.
+/// Maximum number of services that one request changes, so that it finishes within the client's timeout.
 const MAX_CHANGES: usize = 64;
 
 /// The body of `tasks`.

@@ -37,7 +37,7 @@ const NAMES_TTL: Duration = Duration::from_secs(1);
 struct RingReader {
     worker: u8,
     ring: Consumer<TraceEvent>,
-    /// The events of the packet that may still be incomplete.
+    /// The trace events read so far for the latest packet. More may follow.
     current_packet: Vec<TraceEvent>,
 }
 

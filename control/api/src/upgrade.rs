@@ -23,7 +23,7 @@ impl Api {
     pub(crate) async fn upgrade(&self, body: Value) -> Reply {
         let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();
-        // Without an event loop the request is dropped, which fails the wait below.
+        // If no event loop receives upgrade requests, the request is dropped and waiting for its result fails.
         let upgrades = self.upgrades.as_ref();
         let _ = upgrades.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
         let result = outcome.await.map_err(|_| ApiResponse::conflict("heddle is shutting down"))?;

@@ -213,7 +213,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for Map<K, V> {
-    /// For duplicate keys, the last entry wins.
+    /// If a key occurs more than once, its last value is kept.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<(K, V)> = entries.into_iter().collect();
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -241,7 +241,7 @@ impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Index<&Q> for Map<K, V> {
     }
 }
 
-/// Compares the entries, whatever the chunk boundaries are.
+/// Two maps are equal if their entries are equal, regardless of how the entries are split into chunks.
 impl<K: PartialEq, V: PartialEq> PartialEq for Map<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.len == other.len && self.iter().eq(other.iter())
@@ -291,7 +291,7 @@ mod tests {
     }
 
     proptest! {
-        /// Also checks that a clone is unaffected by later edits.
+        /// Compares the map with a `BTreeMap` under random edits, and checks that a clone is unaffected by later edits.
         #[test]
         fn map_behaves_like_a_btree_map(
             initial in prop::collection::vec((0u16..1024, any::<u32>()), 0..800),

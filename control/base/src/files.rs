@@ -19,7 +19,7 @@ pub trait Directory {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes the file `name`.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes all file names durable.
+    /// Syncs the directory itself, which makes earlier file creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
 }
 

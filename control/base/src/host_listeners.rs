@@ -48,7 +48,7 @@ pub fn listeners() -> Vec<Listener> {
     sockets().filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
 }
 
-/// The UDP sockets among [`listeners`]. Its cost does not grow with the host's TCP connections.
+/// The UDP sockets among [`listeners`]. This skips the TCP tables, so its cost does not grow with the number of TCP connections.
 pub fn udp_listeners() -> Vec<Listener> {
     let tables = SOCKET_TABLES.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
     let rows = tables.flat_map(read_table);
@@ -85,8 +85,7 @@ fn owner_of_inode(inode: u64) -> Option<String> {
     Some(format!("{} (pid {})", name.trim(), process.file_name().to_string_lossy()))
 }
 
-/// Why heddle can't reserve these ports, if it can't: a process uses one, or they overlap the
-/// ephemeral port range.
+/// The reason why heddle cannot reserve `ports`, if any: a process uses one of them, or they overlap the ephemeral port range.
 pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
     const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
     let range = fs::read_to_string(format!("/proc/sys/{EPHEMERAL_RANGE}")).unwrap_or_default();

@@ -99,7 +99,7 @@ impl Client {
                         if std::mem::replace(&mut was_interrupted, true) {
                             return Ok(());
                         }
-                        // The stream may have ended already, so the status is ignored.
+                        // The response status of the DELETE request is ignored, because the stream may have ended already.
                         let _ = self.inner.send(Method::DELETE, path, None).await?;
                     }
                 }

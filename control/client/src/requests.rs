@@ -32,13 +32,13 @@ impl AsyncClient {
         Ok(keys.map(Network::from_keys).transpose()?)
     }
 
-    /// Creates a network from the keys of `[[network]]`.
+    /// Creates a network from the settings of a `[[network]]` configuration table.
     pub async fn create_network(&self, keys: &Keys) -> Result<Network, Error> {
         let keys = self.request(Method::POST, "/v1/networks", Some(json!(keys))).await?;
         Ok(Network::from_keys(keys)?)
     }
 
-    /// Changes keys of a network (RFC 7396).
+    /// Updates a network's settings with a JSON merge patch (RFC 7396).
     pub async fn update_network(&self, name: &str, patch: &Keys) -> Result<Network, Error> {
         let path = format!("/v1/networks/{name}");
         Ok(Network::from_keys(self.request(Method::PATCH, &path, Some(json!(patch))).await?)?)

@@ -120,7 +120,7 @@ pub fn backend_name(text: &str) -> String {
     text.split_once('=').map_or_else(|| text.to_owned(), |(key, value)| label_alias(key, value))
 }
 
-/// Parses flags of `heddle service create`, given without their dashes, into the keys of a service.
+/// Parses `heddle service create` flags, given as name and value without the leading dashes, into a service's settings.
 pub fn parse_flags<'f>(
     flags: impl Iterator<Item = (&'f str, &'f str)>,
 ) -> Result<Map<String, Value>, FlagError> {

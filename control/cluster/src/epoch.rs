@@ -17,7 +17,7 @@ impl Epoch {
         Self(self.0.saturating_add(1).max(u32::try_from(now.as_secs()).unwrap_or_default()))
     }
 
-    /// The first Raft log index of this epoch. Revisions of cluster views are log indices, and so keep rising across epochs.
+    /// The first Raft log index of this epoch. Cluster view revisions are log indices, so they keep increasing from one epoch to the next.
     pub(crate) fn first_index(self) -> u64 {
         u64::from(self.0) << INDEX_BITS
     }

@@ -33,7 +33,7 @@ use crate::records::signed_set::RecordSigner;
 use crate::rpc::ErrorResponse;
 use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
-/// The number of hosts in the cluster. The first one receives all input.
+/// The number of hosts in the fuzzed cluster. Host 1 receives all fuzz input.
 const HOSTS: u64 = 5;
 /// The boot epoch (restart counter) of the fuzzed host. Most messages are accepted only if they carry it.
 const BOOT_EPOCH: u64 = 7;

@@ -97,7 +97,7 @@ impl Role {
     }
 }
 
-/// Tests count the allocations of a change.
+/// A counting allocator, so that tests can measure the heap allocations of a change.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: dataplane::alloc::Counting = dataplane::alloc::Counting;

@@ -106,7 +106,7 @@ pub struct RemoteRecords {
     pub records: Records,
     /// The VNIs of the host's networks whose records have not arrived yet. For these, records cached before the restart stay valid.
     pub awaited: BTreeSet<u32>,
-    /// Whether some of its records were dropped for exceeding the size limit.
+    /// Whether some of the remote host's records were dropped for exceeding the size limit.
     pub is_cut: bool,
     /// Backpressure: sync with the host continues when this is dropped, after the records are applied.
     pub hold: Option<oneshot::Sender<()>>,
@@ -162,7 +162,7 @@ impl Records {
         self.0.remove(&(item.key(), item.vni()));
     }
 
-    /// Copies the records of these networks from `others`.
+    /// Copies into this collection those records of `others` whose VNI is in `networks`.
     pub fn keep(&mut self, others: &Self, networks: &BTreeSet<u32>) {
         let entries = others.0.iter().take_while(|_| !networks.is_empty());
         for (key, item) in entries.filter(|((_, vni), _)| networks.contains(vni)) {
@@ -185,7 +185,7 @@ impl Records {
         self.endpoints_from("")
     }
 
-    /// The endpoints with this name. One that moves may briefly appear in two networks.
+    /// The endpoint records with this name. An endpoint that moves between networks may briefly have a record in both.
     pub fn endpoints_called(&self, name: &str) -> impl Iterator<Item = &EndpointRecord> {
         self.endpoints_from(name).take_while(move |record| record.name == name)
     }

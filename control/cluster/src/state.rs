@@ -333,8 +333,8 @@ fn changes_view(op: &AllocRequest) -> bool {
 }
 
 impl Clock {
-    /// Advances by the time since the last timestamp. A leader with a wrong clock shifts the cluster
-    /// time once, but never stops it.
+    /// Advances the cluster time by the difference between `time` and the previous leader timestamp. A leader with a wrong clock shifts the
+    /// cluster time once, but never stops it.
     fn advance(&mut self, time: Duration) -> Duration {
         self.now += time.saturating_sub(self.last_timestamp);
         self.last_timestamp = time;
@@ -393,7 +393,7 @@ mod tests {
 
     #[test]
     fn gossip_keys_rotate_on_schedule_and_after_a_removal() {
-        // A stored state from before gossip keys existed.
+        // Simulates a state that was stored by a version without gossip keys.
         let mut stored = serde_json::to_value(State::default()).unwrap();
         stored.as_object_mut().unwrap().remove("ring").unwrap();
         let mut state: State = serde_json::from_value(stored).unwrap();

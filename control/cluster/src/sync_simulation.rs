@@ -60,7 +60,7 @@ const SMALL_SCENARIO: Scenario = Scenario {
     idle_time: Duration::from_secs(70),
     time: Duration::from_secs(10),
 };
-/// Small enough to run thousands of seeds.
+/// A scenario that is small enough to be run with thousands of seeds.
 const BRIEF_SCENARIO: Scenario = Scenario {
     networks: 4,
     networks_per_host: 1,
@@ -85,7 +85,7 @@ const FULL_SCENARIO: Scenario = Scenario {
 
 /// The share of requests that fail, and of responses that are replayed or forged, per thousand.
 const FAULTS_PER_THOUSAND: u32 = 5;
-/// The fault-free time at the end: longer than one request and the start of the next.
+/// The fault-free period at the end of a run. It is long enough for one sync request to finish and the next to start.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -230,7 +230,7 @@ impl World {
         self.hosts[&host].borrow_mut().remote_records.clear();
         self.last_boot_epoch.update(|epoch| epoch + 1);
         let replica = Rc::new(new_replica(&AUTHORITY, host, self.last_boot_epoch.get()).unwrap());
-        // The membership epochs survive a restart on disk.
+        // A real host stores its membership epochs on disk, so they are restored after a restart.
         replica.set_peers(None, self.network_members.borrow().stays(host));
         let local_records = Rc::default();
         let (sender, mut events) = unbounded_channel();

@@ -14,8 +14,8 @@ pub fn short_id(_: TokenStream) -> TokenStream {
     // An unpacked source archive may lie inside an unrelated repository.
     let is_tracked = git(&["ls-files", "--error-unmatch", "Cargo.toml"]).is_some();
     let commit = git(&["rev-parse", "--short=8", "HEAD"]).filter(|_| is_tracked);
-    // Cargo recompiles the caller when an included file changes. A packed branch has no file, but
-    // the reflog grows with every commit.
+    // Git's ref files are included so that Cargo recompiles the caller after a commit. The reflog is one of them, because a packed branch
+    // has no ref file.
     let branch = git(&["symbolic-ref", "HEAD"]);
     let names = ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()).filter(|_| is_tracked);
     let paths =

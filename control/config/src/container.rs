@@ -1,5 +1,5 @@
-//! Container names. The plug-ins name an endpoint after an ID, and give it its container's name as
-//! the first alias, so that the name is stored and replicated with the endpoint. A container's labels are aliases too.
+//! Container names and labels, stored as endpoint aliases. The container plug-ins name an endpoint after an ID and put the container's name
+//! in its first alias, so that the name is stored and replicated with the endpoint.
 
 use base::hash::fnv1a;
 
@@ -8,17 +8,17 @@ use crate::document::values::{MAX_NAME_LEN, is_name};
 /// The prefix of the names of Podman's endpoints.
 pub const PODMAN_PREFIX: &str = "podman-";
 const PLUGIN_PREFIXES: [&str; 3] = ["cni-", "docker-", PODMAN_PREFIX];
-/// A generated name ends in at least this many hexadecimal digits.
+/// The minimum number of hexadecimal digits at the end of an endpoint name that a plug-in generated.
 const ID_LEN: usize = 12;
 /// The suffix of a Kubernetes pod's DNS alias, which keeps the alias from shadowing a public domain.
 const POD_SUFFIX: &str = ".pod";
 /// How many characters at the end of a pod's name survive truncation, because they distinguish replicas.
 const POD_NAME_KEPT_SUFFIX_LEN: usize = 8;
-/// Marks the alias of a label. No host name has an underscore.
+/// The suffix of an alias that encodes a container label. It cannot collide with a host name, since those have no underscore.
 const LABEL_SUFFIX: &str = "._label";
 
-/// The alias by which services select the containers with a label: `VALUE.KEY._label`. If that is
-/// ambiguous or no valid name, a hash stands for the label. It must be the same in every version.
+/// Encodes a container label as the alias `VALUE.KEY._label`, by which services select containers. A hash replaces the label if that form
+/// is ambiguous or not a valid name. The encoding must be the same in every version.
 pub fn label_alias(key: &str, value: &str) -> String {
     let alias = format!("{value}.{key}{LABEL_SUFFIX}");
     if is_name(&alias) && !value.contains('.') {
@@ -27,14 +27,12 @@ pub fn label_alias(key: &str, value: &str) -> String {
     format!("{:016x}{LABEL_SUFFIX}", fnv1a(format!("{key}={value}").bytes()))
 }
 
-/// Whether an alias stands for a label. It is then no DNS name, and is replicated only while a
-/// service selects it.
+/// Whether an alias encodes a container label. Such an alias is not served in DNS, and is replicated only while a service selects it.
 pub fn is_label(alias: &str) -> bool {
     alias.ends_with(LABEL_SUFFIX)
 }
 
-/// The alias of a pod: `NAME.NAMESPACE.pod`. One that would be too long loses the middle of the name,
-/// and the end of a long namespace.
+/// The DNS alias of a pod: `NAME.NAMESPACE.pod`. If it is too long, the middle of the name and the end of a long namespace are cut.
 pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
     let mut alias = format!("{name}.{namespace}{POD_SUFFIX}");
     if alias.len() > MAX_NAME_LEN {

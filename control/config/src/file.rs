@@ -145,7 +145,7 @@ pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Resu
     for _ in 0..MAX_READ_ATTEMPTS {
         bytes.clear();
         let file = std::fs::File::open(path)?;
-        // One extra byte shows that the file is too long.
+        // Read one byte beyond the limit, to detect an oversized file.
         let limit = u64::try_from(MAX_FILE_BYTES + 1).unwrap_or(u64::MAX);
         (&file).take(limit).read_to_end(&mut bytes)?;
         let metadata = file.metadata()?;
@@ -220,11 +220,11 @@ pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Config {
     let mut reader = ObjectReader { root, problems, validator: ObjectValidator::default() };
     match &config.underlay {
         Some(underlay) => reader.validator.set_underlay(underlay),
-        // An invalid underlay is not also reported as missing.
+        // An invalid `[underlay]` table is recorded as present, so that it is not also reported as missing.
         None if root.get("underlay").is_some() => reader.validator.tunnels.set_underlay(None),
         None => {}
     }
-    // Later objects refer to earlier ones. Services precede ports, which must not use their VIPs.
+    // The order matters: each kind of object may refer to the kinds read before it. Services precede ports, which must not use VIPs.
     config.peers = reader.read_all(RootKeys::peer, Peer::read, ObjectValidator::add_peer);
     reader.names(RootKeys::peer).for_each(|name| reader.validator.tunnels.declare_peer(name));
     config.sas = reader.read_all(RootKeys::sa, Sa::read, ObjectValidator::add_sa);

@@ -56,8 +56,7 @@ impl Service {
 }
 
 impl Schema {
-    /// The keys of a JSON object that this table does not have. The readers of peers, remotes and
-    /// services ignore them.
+    /// Returns an error for each key of a JSON object that this schema lacks. The parsers of peers, remotes and services ignore such keys.
     pub fn unknown_keys(&'static self, json: &serde_json::Value) -> Vec<Problem> {
         let keys = json.as_object().into_iter().flat_map(serde_json::Map::keys);
         let problem = |key: &String| unknown_key(self, Path::default().key(key), key);

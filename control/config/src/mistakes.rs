@@ -1,5 +1,5 @@
-//! Mistakes that the first release accepted. `heddle check` and the API refuse them, but a file or a stored
-//! object that has one still loads, with a warning.
+//! Configuration errors that the first release accepted. `heddle check` and the API reject them, but for compatibility a file or stored
+//! object with such an error still loads, with a warning.
 
 use crate::{Config, Kind, Path, Problem, Rule};
 
@@ -42,7 +42,7 @@ pub fn malformed_addresses(acl: Option<&[Rule]>) -> Vec<Problem> {
     problems.collect()
 }
 
-/// The nearest name that nft's scanner accepts for a table, so that a saved ruleset loads again.
+/// Converts `name` to a valid nftables table name by replacing unsupported characters, so that a saved ruleset can be loaded again.
 pub fn nft_identifier(name: &str) -> String {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     let prefix = if name.starts_with(|c: char| c.is_ascii_digit() || c == '-') { "_" } else { "" };

@@ -10,7 +10,7 @@ use crate::schema::{KeySpec, Schema};
 /// `heddle check` rejects.
 pub fn json_schema() -> Value {
     let mut json = ROOT.to_json();
-    // The newest draft that TOML editors support.
+    // Draft 7 is the newest JSON Schema version that TOML editors support.
     json["$schema"] = json!("http://json-schema.org/draft-07/schema#");
     json["title"] = json!("heddle.toml");
     json["description"] = json!("The configuration of heddle, a virtual switch for containers.");

@@ -16,8 +16,8 @@ use crate::reconcile::LocalState;
 use crate::{Daemon, Error, Kind, backends, kind};
 
 impl Daemon {
-    /// An applied object with its defaults, allocations and origin. Remotes of the configuration
-    /// file may share a name, and the first of them is returned.
+    /// Returns an applied object as JSON, with its defaults, allocations and origin. If several remote endpoints in the configuration file
+    /// have this name, the first is returned.
     pub fn inspect(&self, kind: Kind, name: &str) -> Result<Value, Error> {
         let (model, shared) = (self.local.model(), self.cluster.shared());
         let applied = kind.inspect(model, name);

@@ -106,7 +106,7 @@ impl ClusterSync {
         cluster_remotes(local).filter_map(label).chain(self.services.labels()).collect()
     }
 
-    /// The run-time objects to plan with a reloaded file.
+    /// The run-time objects to keep when the configuration file is reloaded as `config`.
     pub(crate) fn objects_for(&self, local: &LocalState, config: &Config) -> ObjectMap {
         self.services.objects_for(local, &self.state, config)
     }
@@ -214,7 +214,7 @@ impl ClusterSync {
             return;
         };
         let was_dead = self.state.hosts.is_dead(host);
-        // A failure detector that has just started reports every host as suspect.
+        // A dead host stays dead: a failure detector that has just started reports every host as suspect.
         if was_dead && liveness == Liveness::Suspect {
             return;
         }
@@ -234,7 +234,7 @@ impl ClusterSync {
         }
         self.topology.requeue_endpoints(local, &self.state, [host]);
         self.state.tunnels.invalidate();
-        // The host's tasks and health checks no longer apply, or apply again.
+        // The host's swarm tasks and health check results count only while it is alive, so all remote services are resolved again.
         self.services.invalidate();
     }
 

@@ -27,7 +27,7 @@ use crate::{
     cluster,
 };
 
-/// Local state, keys and path probes.
+/// Methods for the local state, the key exchange and the path probes.
 impl Daemon {
     /// The switch that the objects are applied to.
     pub fn switch(&self) -> &Switch {
@@ -109,7 +109,7 @@ impl Daemon {
     }
 }
 
-/// Hot restart.
+/// Methods for a hot restart.
 impl Daemon {
     /// Exports the daemon's state, except the listening sockets, for the new process of a hot restart. Also
     /// returns the SAs, whose sequence numbers are sent later. Exclusive resources stay closed until the
@@ -138,7 +138,7 @@ impl Daemon {
     }
 }
 
-/// Cluster synchronisation.
+/// Methods for cluster synchronisation.
 impl Daemon {
     /// The managers' addresses from the configuration file.
     pub fn seeds(&self) -> &[Seed] {
@@ -311,13 +311,13 @@ impl Daemon {
         self.cluster.shared().service_handover(&self.local, name)
     }
 
-    /// The body of a service of the cluster after `patch`; `None` for any other service.
+    /// The JSON body of a cluster-owned service with `patch` applied; `None` for any other service.
     pub fn patch_defined_service(&self, name: &str, patch: &Value) -> Result<Option<Value>, Error> {
         self.cluster.shared().patch_defined_service(self.local.model(), name, patch)
     }
 
-    /// The change that gives a service of the cluster a new body, if its revision is still `expected`.
-    /// It fails if this host could not apply the updated service.
+    /// The catalog change that replaces a cluster-owned service's body, if its revision is still `expected`. It fails if this host could
+    /// not apply the updated service.
     pub fn service_update(
         &mut self,
         body: Value,

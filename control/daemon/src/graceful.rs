@@ -1,7 +1,7 @@
-//! Changes that remove services or their ports, and first wait until the ends of their connections are reset.
+//! Graceful changes: before a service or one of its ports is removed, the clients and backends of its connections are sent resets.
 //!
-//! Each runs as a task of the current [`LocalSet`](tokio::task::LocalSet), so it completes even if
-//! its handle is dropped. Its result is `None` if the daemon has stopped or been upgraded meanwhile.
+//! Each change runs as a task of the current [`LocalSet`](tokio::task::LocalSet), so it completes even if its handle is dropped. Its result
+//! is `None` if the daemon has stopped or been upgraded meanwhile.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ pub fn remove_service(daemon: &Rc<RefCell<Daemon>>, name: &str) -> Pending<()> {
     after_connection_resets(daemon, services, move |daemon| daemon.remove(Kind::Service, &name))
 }
 
-/// [`Daemon::update`] for a service.
+/// Updates a service with [`Daemon::update`], after resetting the connections of the ports that it loses.
 pub fn update_service(daemon: &Rc<RefCell<Daemon>>, name: &str, patch: Value) -> Pending<()> {
     let next = service_with_fewer_ports(&daemon.borrow(), name, &patch);
     let name = name.to_owned();
@@ -38,7 +38,7 @@ pub fn update_service(daemon: &Rc<RefCell<Daemon>>, name: &str, patch: Value) ->
     })
 }
 
-/// [`reload`](crate::reload::reload).
+/// Calls [`reload`](crate::reload::reload), after resetting the connections of the services and ports that the file removes.
 pub fn reload(daemon: &Rc<RefCell<Daemon>>) -> Pending<Reloaded> {
     let services = services_closed_by_file(&daemon.borrow()).unwrap_or_default();
     after_connection_resets(daemon, services, crate::reload::reload)
@@ -58,7 +58,7 @@ fn service_with_fewer_ports(daemon: &Daemon, name: &str, patch: &Value) -> Optio
     local.check_plan(&cluster.state, Kind::Service, name, object).ok().map(|()| next)
 }
 
-/// `None` if the file is invalid, or still has all of its services with their ports.
+/// The services that a reload would remove or take ports from; `None` if there are none or the configuration file is invalid.
 fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
     let Daemon { path, local, cluster, .. } = daemon;
     local.config().services.first()?;

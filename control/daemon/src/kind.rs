@@ -26,7 +26,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The keys of an object of this kind.
+    /// The configuration schema for objects of this kind.
     pub fn schema(self) -> &'static config::Schema {
         match self {
             Self::Peer => &config::PEER,
@@ -132,8 +132,8 @@ impl Kind {
         }
     }
 
-    /// The incremental model update from an object's `old` to its `new` body. `None` for an invalid
-    /// body, and for a network, since other objects depend on it.
+    /// The incremental model update from an object's `old` to its `new` body. `None` if a body is invalid, and for networks, which need a
+    /// full plan because other objects depend on them.
     pub(crate) fn step(self, old: Option<&Stored>, new: Option<&Stored>) -> Option<Step> {
         fn read<T>(
             stored: Option<&Stored>,

@@ -70,7 +70,7 @@ pub struct Daemon {
     has_handed_over: bool,
 }
 
-/// Tests count the allocations of a change.
+/// A counting allocator, so that tests can measure the heap allocations of a change.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: dataplane::alloc::Counting = dataplane::alloc::Counting;

@@ -11,9 +11,9 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, soc
 
 use crate::Error;
 
-/// The most conflicting sockets whose owner is searched for; each search reads all of `/proc`.
+/// The maximum number of conflicting sockets whose owning process is looked up. Each lookup scans all of `/proc`.
 const MAX_OWNER_SEARCHES: usize = 4;
-/// The most listeners, and ports of each, that are tested with [`is_unused`].
+/// The maximum number of a service's listeners, and of ports per listener, that are bind-tested with [`is_unused`].
 const MAX_BIND_TESTS: usize = 16;
 
 /// Refuses a service with a published port that a program of this host uses.
@@ -56,7 +56,7 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
 /// whereas the kernel walks its whole hash table for each read of `/proc/net/tcp`.
 pub(crate) fn is_unused(protocol: u8, port: u16) -> bool {
     let kind = if protocol == protocol::TCP { SocketType::STREAM } else { SocketType::DGRAM };
-    // The standard library would set `SO_REUSEADDR`, which hides connected sockets.
+    // The socket is created directly, because the standard library sets `SO_REUSEADDR`, with which the bind would miss connected sockets.
     socket_with(AddressFamily::INET6, kind, SocketFlags::CLOEXEC, None).is_ok_and(|socket| {
         sockopt::set_ipv6_v6only(&socket, false).is_ok()
             && bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))).is_ok()

@@ -38,7 +38,7 @@ pub(crate) trait ClusterHooks {
     /// The VNI and subnets of each cluster network, by name.
     fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])>;
 
-    /// The default of `underlay.advertise`.
+    /// The address to use if `underlay.advertise` is not configured.
     fn advertised_address(&self) -> Option<IpAddr>;
 
     /// Restricts address allocation to this host's blocks.
@@ -59,7 +59,7 @@ pub(crate) trait ClusterHooks {
 /// The configuration, the run-time objects, their store, and the switch that they are applied to.
 pub(crate) struct LocalState {
     config: Config,
-    /// The routing keys of the file's networks.
+    /// The routing settings of the networks in the configuration file.
     routings: Routings,
     /// The `[host]` settings at the start, which last as long as the process.
     host: Host,
@@ -67,7 +67,7 @@ pub(crate) struct LocalState {
     objects: ObjectMap,
     /// The uniqueness index of all applied objects.
     validator: ObjectValidator,
-    /// The run-time objects that are not applied.
+    /// The run-time objects that are stored but not applied, because of a conflict or a lack of resources.
     skipped: Vec<Skipped>,
     pub(crate) switch: Switch,
     /// The devices that are recorded in the store.

@@ -148,7 +148,7 @@ fn created_objects_and_address_quarantine_survive_a_crash() {
 
 #[test]
 fn vlan_networks_are_created_changed_and_removed_at_run_time() {
-    // A device that no machine has.
+    // A parent device name that exists on no test machine.
     let parent = "heddle-none0";
     let mut node = TestDaemon::new(WEB);
     let vlan = json!({ "name": "ten", "driver": "vlan", "parent": parent, "vlan": 10 });
@@ -266,7 +266,7 @@ fn static_address_in_file_wins_over_stored_leases() {
     let restarted = node.after_crash(&conflicting).unwrap();
     assert_eq!(restarted.endpoint("a")["address"], json!([address]));
     assert_ne!(restarted.endpoint("x")["address"], json!([address]));
-    // A quarantined address does not block the file either.
+    // An address in quarantine can also be assigned statically by the configuration file.
     node.daemon.remove(Kind::Endpoint, "x").unwrap();
     let restarted = node.after_crash(&conflicting).unwrap();
     assert_eq!(restarted.endpoint("a")["address"], json!([address]));
@@ -316,7 +316,7 @@ fn second_daemon_on_one_state_directory_is_refused() {
     assert!(matches!(result.err(), Some(Error::Store(store::Error::InUse { .. }))));
 }
 
-/// An underlay that waits for its device, and a network over it.
+/// A test configuration with an underlay whose device does not exist, and an overlay network.
 const OVERLAY: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.9.0.0/24\"]\n";
 
@@ -501,7 +501,7 @@ fn apply_step(daemon: &mut Daemon, (action, kind, number, variant): Step) {
     let (name, mut body, patch) = request(kind, number, variant);
     body["name"] = json!(name);
     merge_patch::merge(&mut body, patch.clone());
-    // Many steps are refused, and those must leave no trace either.
+    // Errors are ignored: many random steps are refused, and a refused step must change neither the model nor the store.
     let _ = match action {
         Action::Create => daemon.create(kind, body).map(drop),
         Action::Update => daemon.update(kind, &name, patch),

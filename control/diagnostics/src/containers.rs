@@ -29,7 +29,7 @@ impl Labels {
     /// The labels of the endpoints of all hosts.
     pub fn with_remotes(model: &Model) -> Self {
         let mut labels = Self::assign(model, all_attachments(model).collect());
-        // Local endpoints keep the labels that they have in listings of this host alone.
+        // Local endpoints keep the labels that `Self::of` gives them, even if a container on another host has the same name.
         labels.by_endpoint.extend(Self::of(model).by_endpoint);
         labels
     }

@@ -59,7 +59,7 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             subnet,
             will_add_rules,
         );
-        // Not a fault: a host's firewall is meant to close the host's ports to containers, and does so with a Linux bridge too.
+        // Not a failure: a host's firewall is expected to block containers from the host's ports, as it does with a Linux bridge.
         if let Outcome::Blocked(rule) = outcome {
             let detail = format!(
                 "{rule} closes the host's ports to endpoints, except those with a rule of their own"
@@ -149,7 +149,7 @@ fn check_forwarding(entries: &[Forwarding], will_add_rules: bool) -> Check {
     let outcomes = entries.iter().map(|entry| {
         (if will_add_rules { &entry.with_allow_rules } else { &entry.now }, entry.traffic)
     });
-    // A rule that may block only some containers or published ports is not reported against the whole subnet.
+    // Ignore a rule that may block only some containers or published ports: it does not affect the whole subnet.
     let outcomes = outcomes.filter(|(outcome, traffic)| {
         *traffic != Traffic::Published || !matches!(outcome, Outcome::Unknown(_))
     });

@@ -88,7 +88,7 @@ pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
     Ok(groups.into_iter().flatten().collect())
 }
 
-/// Starts all `tasks` at once. The returned future has their results, in order.
+/// Spawns all `tasks` concurrently, and returns a future that yields their results in order.
 fn concurrently<T: Send + 'static>(
     tasks: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
 ) -> impl Future<Output = Vec<T>> {

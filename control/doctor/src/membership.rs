@@ -8,7 +8,7 @@ use cluster::{Contact, Health, MemberHealth};
 use crate::Check;
 
 const MAX_CLOCK_OFFSET_MS: u64 = 5_000;
-/// Renewal starts 45 days before expiry, so fewer remaining days than this mean that it is failing.
+/// Certificate renewal starts 45 days before expiry, so fewer remaining days than this mean that renewal is failing.
 const MIN_CERTIFICATE_DAYS: i64 = 30;
 const DAY_SECONDS: i64 = 86_400;
 

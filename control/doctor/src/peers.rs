@@ -12,7 +12,7 @@ use protocols::path_probe::{Outcome, Path, PathResult};
 use crate::{Check, Daemon, Peer, Setup, concurrently, probes};
 
 struct ProbeResults<'a> {
-    /// The path probes' results by peer name and whether the path is encrypted, or why nothing was probed.
+    /// Probe results, keyed by peer name and whether the path is encrypted; or the reason that no probes were sent.
     paths: Result<HashMap<(&'a str, bool), &'a PathResult>, &'a str>,
     /// For each address that answers ICMP echo: whether it also answers requests of the full MTU.
     echo_results: HashMap<IpAddr, bool>,
@@ -139,7 +139,7 @@ impl ProbeResults<'_> {
         match &self.connections[&to] {
             Ok(()) => check.ok(format!("{to} accepts TCP connections")),
             Err(error) if probes::is_local_resource_error(error) => check.skip(error),
-            // Before the first start on this host, the peer may not run heddle yet either.
+            // A refused connection is expected during first setup, when the peer may not run heddle yet either.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => check.problem(
                 self.is_running,
                 format!("{to} refuses TCP connections"),

@@ -65,7 +65,7 @@ pub enum Purpose {
 /// Sets [`Port::taken_by`] where a process other than the calling one has the port.
 /// `netns` is `host.netns`, where heddle's own VXLAN device is.
 pub fn find_conflicts(ports: &mut [Port], netns: &str) {
-    // Listeners are read before this process's own sockets, so that one opened in between is not taken for another program's.
+    // List all listeners before heddle's own sockets, so that a socket opened in between is not attributed to another program.
     let (listeners, inodes) = (listeners(), own_sockets());
     let (local, foreign): (Vec<_>, Vec<_>) =
         listeners.into_iter().partition(|listener| inodes.contains(&listener.inode));

@@ -45,7 +45,7 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
     }
     let send = |path: &Path, frame: Vec<u8>| {
         let header = vxlan::Header::new(path.network.vni.ok_or(Outcome::NoRoute)?);
-        // Connected, so that the next send reports an ICMP error.
+        // The socket is connected, so that an ICMP error is reported by the next send.
         let socket = &senders[&path.peer.id];
         socket.connect((path.peer.spec.address, local.port())).map_err(|_| Outcome::NoRoute)?;
         match socket.send(&[header.as_bytes(), &frame].concat()).map_err(|error| error.kind()) {
@@ -98,7 +98,7 @@ impl Receiver {
         Ok(Self { socket, local, is_raw })
     }
 
-    /// A raw socket also receives the UDP header, the IPv4 header, and datagrams for other ports.
+    /// Extracts the UDP payload; `None` for another port's datagram. Packets from a raw socket include the UDP and IPv4 headers.
     fn payload<'p>(&self, packet: &'p [u8]) -> Option<&'p [u8]> {
         if !self.is_raw {
             return Some(packet);
@@ -109,7 +109,7 @@ impl Receiver {
     }
 }
 
-/// A socket that never fragments, like the daemon's.
+/// Opens a UDP socket that never fragments its packets, like the daemon's probe sockets.
 fn sender(address: IpAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((address, 0))?;
     socket.set_nonblocking(true)?;
@@ -154,7 +154,7 @@ pub(crate) async fn echo(
     Ok(answers)
 }
 
-/// Whether an error is about this process's resources, and so says nothing about a path.
+/// Whether an error is due to a resource limit of this process rather than to the network path.
 pub(crate) fn is_local_resource_error(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::ADDRNOTAVAIL))
 }

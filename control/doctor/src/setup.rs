@@ -223,7 +223,7 @@ impl Setup {
         Ok(setup)
     }
 
-    /// Records in [`Network::unrouted`] each subnet that gets no host route, because `conflict` returns something that it overlaps.
+    /// Records in [`Network::unrouted`] each subnet that gets no host route. `conflict` returns what a subnet overlaps, if anything.
     pub fn note_unrouted<'a>(&mut self, conflict: impl Fn(&Candidate) -> Option<&'a Conflict>) {
         let unrouted = |candidate: Candidate| {
             let conflict = conflict(&candidate)?;

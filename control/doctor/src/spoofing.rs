@@ -26,11 +26,11 @@ pub struct SpoofingEndpoint {
 }
 
 impl SpoofingEndpoint {
-    /// The option that allows other addresses.
+    /// Advice that names the setting which lets an endpoint use additional addresses.
     pub const FIX: &str = "if it needs further addresses, as keepalived does, set `anti_spoof = false` \
                            on the network (Docker: create the network with `-o anti_spoof=false`)";
 
-    /// The warning of `heddle doctor`.
+    /// Builds the `heddle doctor` warning for this endpoint.
     pub fn check(&self) -> Check {
         let subject = self.container.as_ref().unwrap_or(&self.name);
         Check::new("anti_spoof", subject).warn(self.description(), Self::FIX)

@@ -29,16 +29,15 @@ pub(crate) enum Error {
 pub(crate) struct Devices {
     /// By device name: its ifindex, and the desired state for which its sysctls and neighbour entries were last set.
     applied: BTreeMap<String, (u32, Option<NetworkDevice>)>,
-    /// The permanent neighbour entries, by device. Offloaded flows go on while heddle is down, and nothing answers ARP
-    /// then.
+    /// Permanent neighbour entries, by device. Offloaded flows need them while heddle is down and cannot answer ARP.
     neighbors: BTreeMap<String, BTreeMap<IpAddr, MacAddr>>,
-    /// The subnets that heddle has had a route to. Device addresses outside them belong to the administrator.
+    /// The subnets for which heddle has installed a route. Device addresses outside them belong to the administrator.
     pub(crate) own_subnets: BTreeSet<IpNet>,
 }
 
 /// Disables IPv6 on a new TAP, so that it sends nothing until its network has IPv6. Call it before the device is up.
 pub fn prepare_device(name: &str) {
-    // A kernel without IPv6 lacks the files.
+    // Errors are ignored: these sysctls do not exist in a kernel without IPv6.
     let _ = forwarding::set_device_sysctl(false, name, "disable_ipv6", "1");
     let _ = forwarding::set_device_sysctl(false, name, "accept_ra", "0");
 }
@@ -102,7 +101,7 @@ impl Devices {
         is_new: bool,
         has_rules: bool,
     ) -> Result<(), Error> {
-        // udev replaces the address of a new device, and network managers set unknown ones down.
+        // Restore the MAC address and link state: udev changes the MAC of a new device, and network managers set unknown devices down.
         if link.mac != device.mac {
             restore_mac(netlink, device, link.index)?;
         }
@@ -202,7 +201,7 @@ fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Res
 fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::Result<()> {
     let set = |is_v4, key, value| forwarding::set_device_sysctl(is_v4, &device.name, key, value);
     set(false, "accept_ra", "0")?;
-    // Published ports at 127.0.0.1 need this. heddle's input chain drops endpoints' packets for 127.0.0.0/8.
+    // `route_localnet` is needed for published ports at 127.0.0.1. heddle's input chain drops endpoints' packets for 127.0.0.0/8.
     set(true, "route_localnet", if has_rules && device.is_on_link { "1" } else { "0" })?;
     if !device.is_bridge {
         // Answer ARP only for this device's addresses: an endpoint may use the same address as another device of the host.

@@ -39,8 +39,7 @@ pub(crate) fn previous(is_v4: bool) -> io::Result<SavedSysctls> {
     Ok(previous)
 }
 
-/// Enables forwarding. A router ignores router advertisements unless `accept_ra` is 2, and the host
-/// would lose its own routes.
+/// Enables forwarding. For IPv6 it first sets `accept_ra` to 2, or the host would ignore router advertisements and lose its routes.
 pub(crate) fn enable(is_v4: bool, previous: &SavedSysctls) -> io::Result<()> {
     for path in previous.keys().filter(|path| !is_v4 && path.ends_with("/accept_ra")) {
         set(path, "2")?;

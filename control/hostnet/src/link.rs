@@ -43,7 +43,7 @@ pub(crate) fn configure(
     for address in addresses.difference(&existing) {
         netlink.add_address(index, *address)?;
     }
-    // Listed after the addresses changed: the kernel deletes a route with its source address.
+    // List routes after changing addresses: the kernel deletes a route when its source address is removed.
     let existing = netlink.host_routes()?.into_iter();
     let existing = existing.filter(|route| route.device == Some(index) && route.has_gateway);
     let existing: BTreeSet<_> = existing.map(|route| route.prefix).filter(is_managed).collect();
@@ -51,7 +51,7 @@ pub(crate) fn configure(
         netlink.remove_route(*prefix, index)?;
     }
     let Some(transit) = setup.transit(is_v4) else { return Ok(()) };
-    // Offloaded flows go on while heddle is down, and cannot answer ARP.
+    // A permanent neighbour entry keeps offloaded flows working while heddle is down and cannot answer ARP.
     netlink.set_neighbor(index, transit.heddle, setup.heddle_mac)?;
     let missing_routes = routes.into_iter().filter(|(prefix, _)| !existing.contains(prefix));
     let results = missing_routes

@@ -57,8 +57,8 @@ pub(crate) fn keeps_shared_link(
 }
 
 impl PendingMigration {
-    /// Whether the migration must wait for `heddle reload`, because the loaded rules do not show that it is safe. With
-    /// `firewall = "off"`, the shared link isolates networks without any rule.
+    /// Whether moving networks to their own devices must wait for `heddle reload`, because the loaded firewall rules do not prove it safe.
+    /// With `firewall = "off"`, the shared link isolates networks without any rule.
     pub(crate) fn needs_reload(&self, outside: &Outside) -> bool {
         self.is_from_previous_boot || outside.firewall == Firewall::Off
     }

@@ -16,7 +16,7 @@ pub struct Networks {
     pub prefix: String,
     /// The devices.
     pub devices: Vec<NetworkDevice>,
-    /// The DNAT targets of each publication of the setup.
+    /// The DNAT targets of each published port range in the [`Setup`].
     pub forwards: Vec<Forward>,
 }
 
@@ -48,7 +48,7 @@ pub struct NetworkDevice {
 pub struct Forward {
     /// The published ports, with the placeholder DNAT addresses that are routed to heddle's shared link.
     pub publication: Publication,
-    /// For each IP version with DNAT: the target of the first port.
+    /// The DNAT target of the range's first port, for each IP version that uses DNAT.
     pub sockets: Vec<SocketAddr>,
     /// For each IP version without DNAT: the address and port that external hosts reach directly, by routing.
     pub routed: Vec<SocketAddr>,
@@ -111,7 +111,7 @@ impl Networks {
 }
 
 impl Forward {
-    /// Ports that are translated to their placeholder addresses.
+    /// Creates a mapping that DNATs the published ports to their placeholder addresses, which are routed to the shared link.
     pub fn to_placeholders(publication: Publication) -> Self {
         let port = *publication.ports.start();
         let sockets = publication.targets.iter().map(|to| SocketAddr::new(*to, port)).collect();
@@ -130,7 +130,7 @@ impl Forward {
         self.dnat_sockets().any(|to| to.is_ipv4() == is_v4)
     }
 
-    /// The target of one of the ports.
+    /// The DNAT target for a connection to `to`, whose port is one of the published ports.
     pub(crate) fn target(&self, to: SocketAddr) -> Option<SocketAddr> {
         let target = self.dnat_sockets().find(|socket| socket.is_ipv4() == to.is_ipv4())?;
         let offset = to.port().checked_sub(*self.publication.ports.start())?;

@@ -56,7 +56,7 @@ pub fn conflicting(
     let indexes: BTreeSet<_> = indexes.map(|link| link.index).collect();
     let prefixes: Option<BTreeSet<_>> =
         candidates.map(|candidates| candidates.iter().map(|candidate| candidate.prefix).collect());
-    // VPN clients override the default route with two halves, or with 2000::/3.
+    // The two half-default routes and 2000::/3, with which VPN clients override the default route, are not conflicts.
     let is_conflict = |route: &IpNet| match &prefixes {
         Some(prefixes) => prefixes.contains(route),
         None => route.prefix_len() > if route.addr().is_ipv4() { 1 } else { 3 },

@@ -13,13 +13,13 @@ use ipnet::IpNet;
 pub struct Setup {
     /// The name of heddle's device, and of its nftables table.
     pub device: String,
-    /// The host's MAC address on that device.
+    /// The host's MAC address on the shared link.
     pub mac: MacAddr,
-    /// heddle's MAC address on that device.
+    /// heddle's MAC address on the shared link.
     pub heddle_mac: MacAddr,
     /// The link's addresses for each IP version in use.
     pub transits: Vec<Transit>,
-    /// The subnets whose routes lead to that device, sorted.
+    /// The subnets that are routed through the shared link, sorted.
     pub subnets: Vec<RoutedSubnet>,
     /// The routed subnets that have a Linux bridge.
     pub bridged: Vec<BridgedSubnet>,
@@ -163,7 +163,7 @@ impl Publication {
             && self.address.is_none_or(|ip| is_wildcard(ip) || receives(at.ip(), ip))
     }
 
-    /// The targets of the IP versions at which the ports are published. NAT cannot change the version.
+    /// The DNAT addresses in the IP versions for which the ports are published. NAT cannot change a packet's IP version.
     pub(crate) fn dnat_targets(&self) -> impl Iterator<Item = IpAddr> {
         let is_published =
             |target: &IpAddr| self.address.is_none_or(|ip| ip.is_ipv4() == target.is_ipv4());

@@ -105,7 +105,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         if entry.status & status::SNAT != 0 {
             return false;
         }
-        // An egress connection without SNAT began while the rules were missing.
+        // An egress connection that lacks SNAT is stale: it began while the NAT rules were missing.
         if self.is_masqueraded(source.ip())
             && self.networks.device_of(destination.ip()).is_none()
             && !self.is_reachable_without_nat(source.ip())
@@ -114,7 +114,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         {
             return true;
         }
-        // The proxy serves `::1`.
+        // Connections to `::1` go to the userland proxy and are never DNATed.
         let is_proxied = destination.is_ipv6() && destination.ip().is_loopback();
         entry.protocol == protocol::UDP
             && (redirection.is_some()
@@ -125,8 +125,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             && (self.is_local)(destination.ip())
     }
 
-    /// Whether heddle's DNAT has created an entry that must be deleted. A connection keeps its target while its port is
-    /// published, but a UDP flow follows a container's port to the next container.
+    /// Whether an entry was DNATed by heddle to an outdated target. A connection keeps its target while its port is published, but a UDP
+    /// flow must move when the port passes to another container.
     fn has_old_target(&mut self, entry: &Entry) -> bool {
         let (destination, responder) = (entry.original[1], entry.reply[0]);
         let forward = self.forward(entry);

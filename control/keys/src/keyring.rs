@@ -101,7 +101,7 @@ pub(crate) struct Keyring {
     cx: Context,
 }
 
-/// The state that all peers share.
+/// The part of the keyring's state that is shared by all peers, and passed to each peer's state machine.
 struct Context {
     /// The time at which the event being handled occurred.
     now: Duration,

@@ -115,9 +115,9 @@ impl From<&model::Peer> for PeerId {
 pub struct Peer {
     /// The peer's local identifier.
     pub id: PeerId,
-    /// Its address on the underlay.
+    /// The peer's underlay address.
     pub address: IpAddr,
-    /// The fingerprint of its certificate.
+    /// The fingerprint of the peer's certificate.
     pub fingerprint: Fingerprint,
 }
 

@@ -6,7 +6,7 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{Spi, WorkerId};
 use serde::{Deserialize, Serialize};
 
-/// The limit on all messages from one host in one connection. Each is a line with at most 255 SPIs.
+/// The maximum total size of the messages read from one connection. Each message is one line with at most 255 SPIs.
 pub(crate) const MAX_BYTES_PER_CONNECTION: u64 = 16 << 10;
 /// The longest SA lifetime that a host may announce. The peer keeps its inbound SAs for the announced time.
 const MAX_SA_LIFETIME: Duration = Duration::from_secs(366 * 86_400);

@@ -140,7 +140,7 @@ impl Thread {
         self.query(Request::Status)
     }
 
-    /// Returns the default if the thread does not reply in time.
+    /// Sends a request to the key exchange thread and waits for the reply. Returns the default value on a timeout.
     fn query<T: Default>(&self, request: fn(SyncSender<T>) -> Request) -> T {
         let (reply_to, reply) = sync_channel(1);
         self.0.ask(request(reply_to));
@@ -242,7 +242,7 @@ impl KeyExchangeIo {
         match action {
             Action::Connect { conn, peer } => self.connect(conn, peer),
             Action::Send { conn, message } => {
-                // If the connection has just closed, its `Closed` event follows.
+                // A send error is ignored: if the connection has just closed, the keyring gets a `Closed` event next.
                 let _ = self.connections.get(&conn).map(|outbox| outbox.send(message));
             }
             Action::Close(conn) => _ = self.connections.remove(&conn),
@@ -318,11 +318,12 @@ impl KeyExchangeIo {
     fn accept_handshake(&mut self, stream: TcpStream, from: IpAddr) {
         if !self.known_addresses.contains(&from) {
             tracing::debug!(%from, "key exchange connection refused: not a peer's address");
-            // The socket is non-blocking, and its send buffer is empty.
+            // The write cannot block, because the socket is non-blocking and its send buffer is empty. An error is ignored.
             let _ = stream.into_std().and_then(|mut stream| stream.write(&tls::REFUSAL_ALERT));
             return;
         }
-        // Other clients at the peer's address must not be able to lock the peer out.
+        // At the limit the oldest handshake is closed instead of the new one, so that other clients at the peer's address cannot lock it
+        // out.
         let pending = self.handshakes.iter().filter(|(_, address)| **address == from);
         let (count, oldest) = (pending.clone().count(), pending.map(|(conn, _)| *conn).next());
         if let Some(oldest) = oldest.filter(|_| count >= MAX_HANDSHAKES_PER_ADDRESS) {
@@ -356,7 +357,8 @@ impl KeyExchangeIo {
             let report = |event| _ = events.send((conn, event));
             let established = tokio::select! {
                 established = handshake => established,
-                // No message is sent before the handshake completes, so the channel was closed.
+                // Nothing is sent on this channel before the handshake completes, so `recv` returns here only if the connection was
+                // cancelled.
                 _ = messages.recv() => return,
             };
             if let Err(failure) = relay_messages(established, messages, report).await {

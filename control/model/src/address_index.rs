@@ -64,7 +64,7 @@ impl AddressIndex {
         }
     }
 
-    /// The endpoints and remotes that may have this name or alias.
+    /// The endpoints and remotes that have a name or alias with the same hash as `name`. The caller must compare the names.
     fn candidates(&self, segment: SegmentId, name: &str) -> impl Iterator<Item = MacKey> {
         let first = hashed_key(segment, name, MacAddr::default());
         let keys = self.names.from(&first).map(|(key, ())| *key);

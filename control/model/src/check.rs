@@ -153,7 +153,7 @@ fn show_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::
         None => write!(f, "with the device's mtu ({} is assumed here)", underlay.mtu)?,
     }
     let checksum = match (underlay.udp_checksum, spec.io) {
-        // The kernel always computes checksums for UDP GSO.
+        // With UDP sockets, the kernel always computes checksums, because UDP GSO requires them.
         (true, _) | (_, Transport::Udp) => "",
         (false, Transport::AfXdp) => " without checksums",
         (false, Transport::Auto) => ", without checksums when using af_xdp",

@@ -7,7 +7,7 @@ use std::fmt;
 use pipelines::tables::trunk::Tagging;
 use serde::{Deserialize, Serialize};
 
-/// IDs by the `Display` form of their [`Owner`].
+/// Maps each [`Owner`], formatted as a string, to its ID.
 pub(crate) type Owners = BTreeMap<String, u16>;
 
 /// All allocated IDs and their owners.
@@ -60,8 +60,8 @@ impl fmt::Display for Owner<'_> {
 }
 
 impl<'a> Owner<'a> {
-    /// The ID owner for the segment of a network without an uplink. Released versions treat a Linux bridge as an uplink,
-    /// so a bridge's segment keeps the uplink form of the key for hot restarts.
+    /// The owner of the segment ID of a network without an uplink. A network with a Linux bridge uses `Owner::Vlan`, as released versions
+    /// do, so that it keeps its ID in a hot restart from one of them.
     pub(crate) fn of_segment(network: &'a config::Network) -> Self {
         let bridge_owner = |bridge| Self::Vlan(bridge, Tagging::Native(None));
         network.bridge().map_or(Self::Network(&network.name), bridge_owner)

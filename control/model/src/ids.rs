@@ -100,7 +100,7 @@ impl Default for Ids {
 }
 
 impl Ids {
-    /// Restores another process's assignments.
+    /// Restores the ID assignments that the previous process exported for a hot restart.
     pub(crate) fn import(table: IdTable) -> Self {
         let IdTable { segments, ports, generations } = table;
         let mut ids = Self::default();
@@ -157,22 +157,22 @@ impl Ids {
         self.generations.get(&port).copied().unwrap_or(PortGeneration::FIRST)
     }
 
-    /// Starts the grace period of a segment ID, which must be in use.
+    /// Marks a segment ID, which must be in use, as retired. It cannot be reallocated until it is released.
     pub fn retire_segment(&mut self, id: SegmentId) -> Result<(), Error> {
         self.segments.retire(id.0)
     }
 
-    /// Starts the grace period of a port ID, which must be in use.
+    /// Marks a port ID, which must be in use, as retired. It cannot be reallocated until it is released.
     pub fn retire_port(&mut self, id: PortId) -> Result<(), Error> {
         self.ports.retire(id.0)
     }
 
-    /// Ends the grace period of a retired segment ID.
+    /// Makes a retired segment ID available again, once no worker refers to it.
     pub fn release_segment(&mut self, id: SegmentId) -> Result<(), Error> {
         self.segments.release(id.0)
     }
 
-    /// Ends the grace period of a retired port ID.
+    /// Makes a retired port ID available again, once no worker refers to it.
     pub fn release_port(&mut self, id: PortId) -> Result<(), Error> {
         self.ports.release(id.0)
     }

@@ -91,9 +91,9 @@ pub struct Model {
     pub listening: Map<(SegmentId, String), Arc<Service>>,
     /// The index of `residents` and `remotes` by IP address and name.
     pub whereabouts: AddressIndex,
-    /// An index from each name in an access rule to the endpoints that have such a rule, as a set of pairs.
+    /// The set of (name in an access rule, endpoint that has the rule) pairs, for finding the endpoints whose rules refer to a name.
     acl_references: Map<(String, String), ()>,
-    /// An index from each backend, by segment and without its port, to the services that use it, as a set of triples.
+    /// The set of (segment, backend without its port, service name) triples, for finding the services that use a backend.
     backend_entries: Map<(SegmentId, BackendTarget, String), ()>,
     /// The NAT and gateway mode settings of each network that does not use the defaults.
     routings: Arc<Routings>,

@@ -96,7 +96,8 @@ impl Service {
         configured_targets.chain(self.removed.iter().map(|(target, _)| target))
     }
 
-    /// The removed backends that are still draining, for a service that replaces `old` or is restored with these stored `drains`.
+    /// The backends that `spec` no longer lists but that are still draining. They come from the service's previous version `old`, or after
+    /// a restart from the stored `drains`.
     pub(crate) fn removed(
         old: Option<&Self>,
         spec: &config::Service,

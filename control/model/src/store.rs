@@ -25,7 +25,7 @@ use crate::ipam::{Lease, Record};
 use crate::{DrainRecord, ListenerKey, PublishedRecord, Stored, VniRecord};
 use reserve::ReservedSpace;
 
-/// The format that this version writes; a higher one is of a later version.
+/// The version of the state file's format. A file with a higher version was written by a newer heddle.
 const FORMAT: u64 = 1;
 const FILE_NAME: &str = "heddle.redb";
 const RESERVE_FILE_NAME: &str = "reserve";
@@ -368,8 +368,8 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
     Ok(State { leases, objects, sites, vnis, drains, published })
 }
 
-/// Converts each row of a table, which is created by its first write. An error of `convert`
-/// describes damage.
+/// Reads a table and converts each row. A missing table counts as empty, because tables are created by their first write. An error from
+/// `convert` is reported as corruption.
 fn read_rows<K: redb::Key, V: redb::Value, T>(
     read: &ReadTransaction,
     table: TableDefinition<'_, K, V>,

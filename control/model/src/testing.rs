@@ -1,4 +1,4 @@
-//! What the crate's tests share: configuration text, and plans of it.
+//! Test helpers that build configuration text and plan it.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub(crate) fn port(network: &str, name: &str, keys: &str) -> String {
     format!("[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n{keys}\n")
 }
 
-/// The objects of a file and `stored` ones, none of which may be skipped.
+/// Builds the desired state from configuration text and `stored` objects, and asserts that none of them is skipped.
 pub(crate) fn desired(text: &str, stored: &[Stored]) -> Desired {
     let (desired, skipped) = Desired::new(&Config::parse(text, "test").unwrap(), stored);
     assert_eq!(skipped, []);
@@ -45,7 +45,7 @@ pub(crate) fn inventory_of(text: &str) -> Inventory {
     plan(&Inventory::default(), text).next
 }
 
-/// The only error of a plan.
+/// Plans a configuration that must fail, and returns its only error.
 pub(crate) fn error(old: &Inventory, text: &str) -> PlanError {
     let [error] = try_plan(old, text, 0).unwrap_err().try_into().unwrap();
     error

@@ -126,7 +126,7 @@ fn gateway_mac_is_rejected_and_default_mac_collision_is_avoided() {
     let with_mac = |mac: &str| format!("{BASE}mac = \"{mac}\"");
     let error = error(&Inventory::default(), &with_mac("02:42:0a:00:09:01"));
     assert!(matches!(error, PlanError::GatewayMac { .. }));
-    // The default MAC address of `a`.
+    // Endpoint `b` requests the default MAC address of endpoint `a`, which then gets a hashed one.
     let next = inventory_of(&with_mac("02:42:0a:00:09:03"));
     assert_eq!(next.model().endpoints["a"].mac.0[0], 0x06);
 }
@@ -158,7 +158,7 @@ fn configuration_file_objects_override_stored_objects_of_the_same_name() {
     assert!(!next.model().endpoints.contains_key("d"));
 }
 
-/// One parent with an untagged network, a VLAN network, and a trunk of both and a third VLAN.
+/// A configuration with three networks on one parent: an untagged one, a VLAN, and a trunk that carries both and a third VLAN.
 const WITH_PARENT: &str = r#"
 [[network]]
 name = "house"
@@ -297,7 +297,7 @@ fn merging_native_and_untagged_vlans_keeps_the_untagged_segment() {
     assert_eq!(merge_plan.next.model().networks["house"].id, untagged);
     assert_eq!(merge_plan.next.model().uplinks["eth1"].trunk.segment(1), untagged);
     assert_eq!(merge_plan.retired.segments, [vlan1]);
-    // Splitting them again needs a new segment.
+    // Separating VLAN 1 from the untagged network again gives it a new segment.
     let after_split = plan(&merge_plan.next, &separate).next;
     assert_eq!(after_split.model().networks["house"].id, untagged);
     assert_ne!(after_split.model().networks["lan10"].id, untagged);

@@ -94,7 +94,7 @@ mod tests {
         "netavark",
     ];
 
-    /// A valid request for every target, to be mutated.
+    /// One JSON object that is a valid request for every fuzz target. The tests mutate it.
     fn request() -> Value {
         let network = json!({ "name": "web", "internal": false, "subnets": [{ "subnet": "10.0.9.0/24" }], "options": {} });
         json!({

@@ -62,7 +62,7 @@ pub(crate) fn address(text: &str) -> Result<Option<IpAddr>, PortSyntaxError> {
     if text.is_empty() { Ok(None) } else { host_address(text).map(Some) }
 }
 
-/// The service for an endpoint's published port or range number `index`.
+/// Builds the service that implements one published port or port range of an endpoint. `index` makes its name unique.
 pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPort) -> ServiceSpec {
     ServiceSpec {
         name: format!("{endpoint}-{index}"),

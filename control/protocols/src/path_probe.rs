@@ -24,15 +24,15 @@ use zerocopy::IntoBytes;
 /// The interval between calls of [`Probes::tick`].
 pub const TICK: Duration = Duration::from_millis(10);
 
-/// Each path is probed once per round, in a tick of its own, so that many peers cause no burst.
+/// The number of ticks over which a round's probes are spread, to avoid a burst with many peers. Each path is probed once per round.
 const TICKS_PER_ROUND: usize = 20;
-/// Rounds of each size. One more round waits for the last answers.
+/// The number of probe rounds per packet size. One extra round at the end waits for the last replies.
 const ROUNDS: usize = 7;
-/// Answers that confirm the full size. A single one may be a late answer to another probe.
+/// The number of replies that confirm the full MTU. One is not enough, because it may be a late reply to another probe.
 const FULL_SIZE_ANSWERS: usize = 2;
-/// The number of frames from a peer that ignores heddle's probes that is taken as evidence that it answers the ARP probes.
+/// If a peer that may not run heddle sends at least this many frames during a run, they are taken as replies to the ARP probes.
 const MIN_FOREIGN_FRAMES: u64 = 5;
-/// Endpoints of a peer that are probed in turn, in case one has just been removed.
+/// The maximum number of a peer's endpoints that are probed in turn; several are used in case one has just been removed.
 const MAX_REMOTES: usize = 3;
 
 /// The cleartext or the encrypted path to a peer.
@@ -104,8 +104,8 @@ impl Path {
         Self::select(model, |_| true, |_| false)
     }
 
-    /// Like [`Path::all`], in the selected networks. A member of the cluster has the same services as this
-    /// host, so it also accepts frames in a network that has a published port and no local endpoint.
+    /// Like [`Path::all`], but only in the selected networks. If the peer is a cluster member, it has the same services as this host, so it
+    /// can also be probed in a network that has a published port but no local endpoint.
     pub fn select(
         model: &Model,
         is_selected: impl Fn(&Network) -> bool,
@@ -155,7 +155,7 @@ impl Path {
         self.peer.spec.fingerprint.is_some()
     }
 
-    /// The source is a local endpoint, whose MAC address the peer accepts and can reply to.
+    /// Builds an ARP probe for a remote endpoint. Its source is a local endpoint's MAC address, which the peer accepts and can reply to.
     fn arp_probe(&self, remote: &Remote) -> Option<Vec<u8>> {
         let target = remote.addresses.iter().find_map(|address| match address.addr() {
             IpAddr::V4(address) => Some(address),

@@ -43,7 +43,7 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
             reader.read(block, arguments.write.is_none())?;
             sink.iter_mut().try_for_each(|sink| sink.write(block))?;
         }
-        // A live reader such as Wireshark must not be delayed.
+        // Flush at once, so that a live reader such as Wireshark sees frames without delay.
         io::stdout().flush().map_err(|error| stdout_error(&error))
     });
     if let (Err(_), None, Some(path)) = (&result, &reader.parser, &arguments.keys) {
@@ -59,7 +59,7 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
 fn write_keys(client: &Client, path: &Path) -> Result<(), Failure> {
     let secrets = client.fetch("/v1/secrets")?;
     let secrets: Secrets = serde_json::from_value(secrets).map_err(Failure::version_mismatch)?;
-    // `create_new`: other users may have an existing file open.
+    // Use `create_new`, because other users may already have an existing file open and could read the keys.
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     let result = file.and_then(|mut file| file.write_all(secrets.to_string().as_bytes()));
     result.map_err(|error| Failure::of_file(path, error))
@@ -81,7 +81,7 @@ fn query_string(arguments: &Capture) -> String {
 /// The destination of `--write`.
 struct Sink<'a> {
     path: &'a Path,
-    /// Created with the first block, so that a refused request leaves no file.
+    /// The output file, created when the first block arrives so that a refused request leaves no file.
     file: Option<File>,
 }
 

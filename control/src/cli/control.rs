@@ -26,11 +26,12 @@ pub(super) fn stop(client: &Client, detach: bool) -> Result<(), Failure> {
 }
 
 pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> Result<(), Failure> {
-    // The daemon may have another working directory.
+    // Make the path absolute, because the daemon may have another working directory.
     let binary = binary.map(absolute).transpose();
     let binary = binary.map_err(|error| Failure::wrong(format!("--binary: {error}")))?;
     let body = client.call(Method::POST, "/v1/upgrade", Some(&json!({ "binary": binary })))?;
-    // Waits until the new process has revoked outdated offloaded flows. Only release 713f164 responds to the upgrade before that.
+    // This extra request returns once the new process has revoked outdated offloaded flows. Release 713f164 responds to the upgrade request
+    // before it has done so.
     client.call(Method::GET, "/v1/workers", None)?;
     if json {
         return print_json(&body);

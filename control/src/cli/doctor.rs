@@ -23,7 +23,7 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
     }
     let report = Report { checks };
     let print_result = if options.json { print_json(&json!(report)) } else { print(&report) };
-    // A reader that closes the output early does not turn a failure into a success.
+    // Failed checks must give a failure exit code even if the reader closed standard output early.
     match print_result {
         Err(error) if error != Failure::enough() => Err(error),
         _ if report.count(Status::Failed) > 0 => Err(Failure::shown()),

@@ -214,7 +214,7 @@ fn replay(path: &Path, speed: f64) -> Result<Replay, Failure> {
     Replay::read(BufReader::new(file), speed).map_err(|error| bad_file(error.to_string()))
 }
 
-/// The kernel's pktgen reports only the frames that it sent.
+/// Runs the kernel's pktgen, which reports only the number of frames sent.
 fn run_pktgen(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
     let Generate { devices, stream, rate, .. } = arguments;
     let device = devices.to.as_deref().unwrap_or_default();

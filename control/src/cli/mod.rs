@@ -57,7 +57,7 @@ pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
     run(arguments).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
 }
 
-/// A usage error exits here, with code 2.
+/// Parses the command line. On a usage error, exits the process with code 2.
 fn parse_arguments(commit: Option<&str>) -> Arguments {
     let commit = commit.map_or_else(String::new, |commit| format!(" ({commit})"));
     let version: &str = format!("{}{commit}", env!("CARGO_PKG_VERSION")).leak();
@@ -70,7 +70,7 @@ fn argv() -> Vec<OsString> {
     let mut argv: Vec<OsString> = env::args_os().collect();
     let is_flag = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"-");
     match argv.get(1) {
-        // netavark's `setup` has a namespace as its first argument.
+        // Tell heddle's own `setup` command from netavark's, whose first argument is a network namespace.
         Some(argument) if argument == "setup" && argv.get(2).is_none_or(is_flag) => {}
         Some(argument) if Netavark::NAMES.iter().any(|name| argument == name) => {
             argv.insert(1, "netavark".into());

@@ -15,7 +15,7 @@ pub(super) trait Keys: Args {
     const PATH: &'static str;
     /// The `heddle show` topic that lists these objects.
     const LIST: Topic;
-    /// A key that the API requires, and its default on the command line.
+    /// A request key that the API requires, and the value that the command line sends if the user gives none.
     const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
     /// The flags that the user gave, as the JSON body of an API request.

@@ -16,7 +16,7 @@ pub(super) fn run(client: &Client, arguments: &Trace) -> Result<(), Failure> {
     })
 }
 
-/// The API path of the packets that match `filter`.
+/// The API request path for tracing the packets that match `filter`.
 pub(super) fn path(filter: &str) -> String {
     format!("/v1/trace?filter={}", query::encode(filter))
 }

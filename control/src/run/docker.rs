@@ -19,7 +19,7 @@ const SWARM_PLUGIN_DIR: &str = "swarm";
 /// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
 #[derive(Default)]
 pub(super) struct DockerTasks {
-    /// The plug-in socket. The driver serves a duplicate, which does not unlink the path.
+    /// The plug-in socket. The driver listens on a duplicate descriptor, whose closing does not unlink the socket's path.
     pub(super) plugin_socket: Option<Socket>,
     tasks: JoinSet<()>,
 }

@@ -105,7 +105,7 @@ impl EventLoop {
         let mut pacing = Pacing::start(daemon.borrow().switch());
         loop {
             let is_idle = pacing.is_idle(daemon.borrow().switch());
-            // An underlay change replaces the prober; the next iteration picks that up.
+            // Fetch the path MTU prober in every iteration, because an underlay change replaces it.
             let prober = daemon.borrow().switch().prober().cloned();
             let probe_due = daemon.borrow().next_greeting();
             let removal_due = daemon.borrow().next_service_removal().map(Instant::from_std);
@@ -173,7 +173,7 @@ fn timer(period: Duration) -> Interval {
     timer
 }
 
-/// `first` and the messages queued behind it, so that a burst causes one table update.
+/// Yields `first` and all messages already queued in `channel`, so that a burst causes only one table update.
 fn with_queued<T>(first: T, channel: &mut UnboundedReceiver<T>) -> impl Iterator<Item = T> {
     iter::once(first).chain(iter::from_fn(|| channel.try_recv().ok()))
 }
@@ -191,7 +191,8 @@ async fn next_path_change(prober: Option<Rc<Prober>>) -> PathChange {
     }
 }
 
-/// Waits until a probe that measures how soon a new endpoint is reachable from other hosts arrives, or one is `due` to be sent.
+/// Waits until a convergence probe arrives or the next one is `due`. These probes measure how soon a new endpoint becomes reachable from
+/// other hosts.
 async fn next_probe(received: &Notify, due: Option<std::time::Instant>) {
     match due {
         Some(due) => _ = timeout_at(due.into(), received.notified()).await,

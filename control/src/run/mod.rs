@@ -62,7 +62,7 @@ impl From<RunError> for Failure {
     }
 }
 
-/// File descriptors needed regardless of the ports, including some for API clients.
+/// File descriptors needed in addition to those of the ports, including some for API clients.
 const BASE_OPEN_FILES: usize = 64;
 
 /// Runs the switch with the configuration at `path` until it is stopped. `take_over` is the handoff
@@ -83,7 +83,7 @@ pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
 async fn serve(path: &Path, old_process: Option<&mut OldProcess>) -> Result<(), RunError> {
     let signals = Signals::install()?;
     let file_limit = raise_open_files();
-    // Forwarding starts first: containers may be waiting for it.
+    // Start forwarding before anything else, since containers may be waiting for connectivity.
     let is_hot_restart = old_process.is_some();
     let TakenOver { daemon, api, docker } = match old_process {
         Some(old_process) => old_process.succeed(path)?,

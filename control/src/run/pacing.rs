@@ -20,12 +20,12 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 pub(super) struct Pacing {
     changes: Arc<Notify>,
-    /// When the switch becomes idle. `None` without netlink events: host changes are then found only by polling.
+    /// The time at which the switch counts as idle. `None` if there is no netlink monitor, so that host changes must be polled for.
     settled_at: Option<Instant>,
 }
 
 impl Pacing {
-    /// Must be called in the control thread's `LocalSet`.
+    /// Starts watching the host for changes. Must be called in the control thread's `LocalSet`.
     pub(super) fn start(switch: &Switch) -> Self {
         let changes = switch.changes();
         let watcher = open_monitor()

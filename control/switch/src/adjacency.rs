@@ -29,7 +29,7 @@ pub struct PeerPaths {
     hops: Option<BTreeMap<PortId, PeerRoute>>,
     /// The next hops of external hosts through the underlay, for direct server return.
     external_hops: Option<Arc<NextHops>>,
-    /// Has no effect: egress goes through the host's kernel.
+    /// Unused: egress NAT is always done by the host's kernel.
     pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
@@ -39,7 +39,7 @@ pub struct PeerPaths {
     mtus: BTreeMap<PortId, u16>,
     static_sas: BTreeMap<PortId, StaticSas>,
     negotiated: BTreeMap<PortId, NegotiatedSas>,
-    /// The initial IVs that the old process of a hot restart used for static keys. They are kept until those SAs are installed.
+    /// The initial IVs of static keys in the old process of a hot restart. They are kept until the SAs with those keys are installed.
     inherited_ivs: InitialIvs,
 }
 
@@ -51,7 +51,7 @@ pub type InitialIvs = BTreeMap<(PortId, Spi), (KeyMaterial, u64)>;
 pub enum Rerouted {
     /// Only these peers have changed; the set may be empty.
     Peers(BTreeSet<PortId>),
-    /// All peers, and the underlay's own row.
+    /// All peers have changed, and so has the underlay's row in the port table.
     All,
 }
 
@@ -118,7 +118,7 @@ impl PeerPaths {
         self.hops.is_none()
     }
 
-    /// Records a peer's next hops, unless kernel sockets route.
+    /// Records a peer's next hops. Does nothing while the underlay uses kernel sockets, which do their own routing.
     pub fn set(&mut self, peer: PortId, route: PeerRoute) {
         if let Some(hops) = &mut self.hops {
             hops.insert(peer, route);

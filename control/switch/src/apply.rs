@@ -1,4 +1,4 @@
-//! Applies a plan to devices and tables. Removals update the tables first, additions the devices.
+//! Applies a plan to devices and forwarding tables. A removal updates the tables before the devices; an addition does the reverse.
 
 use std::collections::BTreeSet;
 
@@ -97,7 +97,7 @@ impl Switch {
         update_shared_devices(&mut self.ports, &self.plane, changes, model)?;
         // Flush the MAC addresses learned on removed ports before their numbers are reused.
         self.plane.sweep()?;
-        // Drain their IGMP and MLD messages too.
+        // Drain the queued IGMP and MLD messages of removed ports before their numbers are reused.
         while self.listen()? {}
         Ok(())
     }
@@ -192,7 +192,7 @@ fn affects_ports(changes: &[Change]) -> bool {
     changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service())
 }
 
-/// Updates the MAC addresses that uplinks match, and the networks on the underlay.
+/// Updates the uplinks' MAC address filters and the underlay's list of networks.
 fn update_shared_devices(
     ports: &mut Ports,
     plane: &Plane,

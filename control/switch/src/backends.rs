@@ -24,7 +24,7 @@ pub(crate) struct BackendHealth {
     latest: BTreeMap<(String, BackendTarget), CheckResult>,
     /// The failing backends that each peer has reported, with their services.
     remote_failures: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
-    /// The host stack's port that runs each service's checks.
+    /// For each service, the host stack port from which its health checks are sent.
     check_ports: BTreeMap<String, PortId>,
     /// The services that are about to be removed. Their backends stay out of service whatever the checks report.
     pub(crate) closed: BTreeSet<String>,
@@ -66,8 +66,7 @@ impl Switch {
         failures.collect()
     }
 
-    /// Marks the backends that the old process of a hot restart found failing, until a check
-    /// succeeds.
+    /// Takes the backends that were failing before a hot restart out of service, until a health check succeeds.
     pub fn keep_out(&mut self, failing: &BTreeSet<(String, String)>) -> Result<(), SwitchError> {
         let services = failing.iter().map(|(service, _)| service.clone()).collect();
         let is_failing = |service: &str, backend: &BackendTarget| {
@@ -77,8 +76,7 @@ impl Switch {
         self.carry_out_if_any(plan)
     }
 
-    /// Sets the failing backends that each peer reports. A peer's report counts only for its own
-    /// backends.
+    /// Stores the failing backends that each peer reports. A report applies only to the backends on that peer.
     pub fn hear_of_failing(
         &mut self,
         failing: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,

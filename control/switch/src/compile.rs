@@ -34,7 +34,8 @@ pub use services::NextServices;
 pub(crate) use services::{close_lost_ports, loses_ports};
 pub use snooping::apply as listen;
 
-/// The number of rate limiters for packets to the gateway. Ports whose numbers are equal modulo this share one [`SENDER_LIMIT`].
+/// The number of rate limiters for packets to the gateway. Ports are mapped to them by port number, and those that map to the same one
+/// share a [`SENDER_LIMIT`].
 const SENDER_BUCKETS: usize = 128;
 
 /// Compiles the tables of a whole model. `seed` must be random: see
@@ -64,7 +65,7 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     tables
 }
 
-/// Returns `tables` updated by `changes`, which lead to `model`.
+/// Returns `tables` with `changes` applied. `model` is the state after those changes.
 pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPaths) -> Tables {
     let mut tables = tables.clone();
     for change in changes {
@@ -166,7 +167,7 @@ fn put_uplink(tables: &mut Tables, uplink: &Uplink) {
     }
 }
 
-/// A parent's VLAN segments belong to the uplink, not to a network, so they are removed with it.
+/// Updates an uplink's table rows. Its VLAN segments belong to the uplink, not to a network, so unused ones are removed here.
 fn change_uplink(tables: &mut Tables, old: &Uplink, new: &Uplink) {
     for segment in old.ageing.keys().filter(|segment| !new.ageing.contains_key(segment)) {
         *tables.segments.row_mut(segment.index()) = Segment::default();
@@ -208,7 +209,7 @@ fn put_network(tables: &mut Tables, network: &Network) {
     *tables.ports.row_mut(network.host.index()) = host_row(network);
 }
 
-/// A VLAN segment stays, since its parent and other networks still use it.
+/// Removes a network's table rows. A VLAN segment is kept, since its parent device and other networks still use it.
 fn remove_network(tables: &mut Tables, network: &Network) {
     if network.trunk.is_some() {
         return;
@@ -359,7 +360,7 @@ fn change_network(
     }
     let name = &network.spec.name;
     for endpoint in model.endpoints_of(name).chain(model.host_port(name)) {
-        // An endpoint that is added later in this batch gets its row then.
+        // Skip an endpoint that has no row yet: a later change in this batch adds it.
         if tables.port(endpoint.id).role != Role::Vacant {
             put_endpoint(tables, model, network, endpoint);
         }

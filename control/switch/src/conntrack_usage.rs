@@ -15,19 +15,17 @@ use pipelines::tables::conntrack::{self, Connection};
 use crate::SwitchError;
 use crate::plane::{Plane, Port, Ports};
 
-/// One client may hold at most this fraction of the conntrack table, and one port of the flow
-/// table.
+/// A client may use at most 1/`QUOTA_DIVISOR` of the conntrack table, and a port the same share of the ACL flow table.
 const QUOTA_DIVISOR: usize = 4;
 
-/// Results of the last count. The table is large, so it is scanned only when the result can have
-/// changed.
+/// The results of the last conntrack scan. The table is large, so it is rescanned only when they can have changed.
 #[derive(Default)]
 pub(crate) struct ConntrackUsage {
     /// At the last recount: whether backends had connections, and how many entries had been
     /// created.
     last_recount: (bool, u64),
     clients: TopTalker,
-    /// Tracks the ACL flows of each port.
+    /// Tracks the largest number of ACL flows that any one port has.
     ports: TopTalker,
 }
 
@@ -64,8 +62,7 @@ impl TopTalker {
 }
 
 impl ConntrackUsage {
-    /// Recounts the connections of backends with `balance = "least_connections"`. The workers' own
-    /// counts only grow.
+    /// Recounts the connections of backends with `balance = "least_connections"`, since workers only increment these counts.
     pub(crate) fn recount(&mut self, plane: &Plane, model: &Model) {
         let [created, _] = plane.entries_created();
         if self.last_recount != (false, created) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use config::{Config, Workers};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
-/// With fewer CPUs, a pinned worker would compete with containers that the scheduler could avoid.
+/// Workers are pinned only from this many CPUs on. With fewer, the scheduler could not keep containers off a pinned worker's CPU.
 const MIN_CPUS_TO_PIN: usize = 4;
 const MAX_AUTO_WORKERS: usize = 8;
 
@@ -63,7 +63,7 @@ fn choose_automatically(
 /// The NUMA node of a network device, by its directory in sysfs; of a bond, bridge or VLAN, that of
 /// its first lower device that has one.
 fn numa_node(device: &Path) -> Option<u32> {
-    // The file has -1 for no node. A virtio device's parent is its PCI device.
+    // sysfs reports -1 if there is no NUMA node. For a virtio device, the node is that of its parent PCI device.
     let read = |file: &str| fs::read_to_string(device.join(file)).ok()?.trim().parse().ok();
     read("device/numa_node").or_else(|| read("device/../numa_node")).or_else(|| {
         let entries = fs::read_dir(device).ok()?.flatten();

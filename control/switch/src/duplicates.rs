@@ -100,7 +100,7 @@ impl Duplicates {
     fn new_events_since(&mut self, from: (usize, usize), record: &DuplicateRecord) -> Option<u64> {
         let key = (record.sighting.key, record.sighting.seen_at);
         let old_count = match self.last_read.insert(from, (key, record.count)) {
-            // A lower count means that the slot was reused in between.
+            // A count below the previous one means that the log slot was reused since the last read.
             Some((old_key, count)) if old_key == key && count <= record.count => count,
             _ => 0,
         };
@@ -114,7 +114,7 @@ impl Duplicates {
             && row.last.age(record.last) == 0
             && row.last != record.last
         {
-            // Another worker has a more recent event.
+            // The row already holds a more recent event from another worker, so only add to the count.
             row.count += new_events;
             return;
         }
@@ -192,7 +192,7 @@ impl Row {
 }
 
 impl MacLocation {
-    /// The name of the endpoint, uplink or peer, without a word for its type.
+    /// The name of the endpoint, uplink or peer, without the prefix that states its kind.
     pub fn name(&self) -> &str {
         match self {
             Self::Endpoint(name) | Self::Uplink(name) | Self::Peer(name) => name,

@@ -27,7 +27,7 @@ use crate::{Switch, SwitchError, compile};
 /// How often to check whether published ports that still have kernel connections can be redirected to AF_XDP.
 const XDP_PORT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The host's side of egress and of published ports.
+/// The state of the host's kernel that egress NAT and published ports need.
 #[derive(Debug, Default)]
 pub struct HostNetwork {
     /// The `[outside]` table. A new value takes effect with the next change.
@@ -195,8 +195,7 @@ impl HostUpdater<'_> {
     /// Updates the host before the new forwarding tables are published. Routes are chosen first, so
     /// that after a restart heddle does not apply its own SNAT to an existing routed connection.
     pub(crate) fn begin_change(&mut self, changes: &[Change], model: &Model) {
-        // Do this before the routes change: an address is tracked only if its network had the
-        // route.
+        // Record released addresses before routes change: an address needs conntrack clean-up only if the host routed its network.
         self.host_network.record_addresses(changes);
         for change in changes {
             if let Change::NetworkRemoved(old) = change
@@ -316,7 +315,7 @@ impl HostUpdater<'_> {
     /// Returns whether the set of routed subnets has changed.
     fn choose_routes(&mut self, model: &Model) -> bool {
         let HostNetwork { host, settings, .. } = &mut self.host_network;
-        // The devices of removed networks still exist.
+        // Include the previous model's networks, because the devices of removed networks still exist at this point.
         let all_networks = self.model.networks.values().chain(model.networks.values());
         host.set_bridges(
             all_networks.map(|network| networks::device_name(settings, &network.spec)).collect(),
@@ -328,10 +327,10 @@ impl HostUpdater<'_> {
         has_changed
     }
 
-    /// Chooses the published ports that AF_XDP redirects. The XDP program cannot tell a client from
-    /// a reply to a connection with the same local port, so a port waits until conntrack has none.
+    /// Chooses the published ports that XDP redirects to AF_XDP. A port is added only once no conntrack entry uses it as a source port,
+    /// because the XDP program cannot tell replies on such a connection from new clients.
     fn choose_xdp_ports(&mut self, model: &Model) {
-        // These ports bypass the host's firewall, which only direct server return needs.
+        // Redirected ports bypass the host's firewall, so redirect them only if direct server return requires it.
         let is_needed = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
         let candidates: BTreeSet<_> =
             self.ports.reserved.wildcard_ports().filter(|_| is_needed).collect();

@@ -36,8 +36,7 @@ impl NextHopTracker {
         model: &Model,
         paths: &mut PeerPaths,
     ) -> Rerouted {
-        // UDP sockets also accept packets with resolved next hops, so those are used during a
-        // switch.
+        // Next hops are also resolved while the underlay switches between UDP sockets and AF_XDP, since both accept such packets.
         let is_needed =
             |port: &&Port| port.is_raw() || port.is_behind() || port.has_xdp_unreachable_peer();
         let underlay = model.underlay.as_ref();
@@ -106,7 +105,7 @@ impl NextHopTracker {
         }
     }
 
-    /// Stops monitoring, and returns the neighbour entries to the kernel.
+    /// Stops monitoring routes, and releases the kernel's neighbour entries that were held for next hops.
     pub(crate) fn close(&mut self) {
         (self.routes, self.xdp_unreachable) = Default::default();
         let result = self.monitor.take().map(|(_, monitor)| monitor.close());

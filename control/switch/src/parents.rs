@@ -47,7 +47,7 @@ impl Parents {
         ports: &Ports,
         has_link_events: bool,
     ) {
-        // Leave bridges alone during a hot restart: an old process of a released version has sockets on the bridge itself.
+        // Do not change bridges during a hot restart: an old process of a released version has sockets bound to the bridge device.
         if !plane.is_heir() {
             self.bridges.update(model, has_link_events);
         }

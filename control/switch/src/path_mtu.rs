@@ -70,7 +70,7 @@ impl PmtuTracker {
         let (address, port) = local;
         let options =
             Options { address, port, mtu: underlay.mtu.bytes(), timing: Timing::default() };
-        // `getrandom` worked when the switch started.
+        // The fallback to zero is not expected to be used: `getrandom` already succeeded when the switch started.
         let random = || super::random().unwrap_or_default();
         let warn = |error: &_| tracing::warn!(%error, "cannot start path MTU discovery");
         let prober = Prober::open(options, random).inspect_err(warn);

@@ -42,7 +42,7 @@ impl Switch {
         self.peers.publish(&mut self.plane, model, &rerouted)
     }
 
-    /// Applies changes of the static SAs that no plan has applied.
+    /// Installs the static SAs and republishes the tables, for changes of SAs that come without a change of the model.
     pub fn secure(&mut self) -> Result<(), SwitchError> {
         let model = self.inventory.model();
         let rerouted = self.peers.paths.secure(model, &self.manual, since_epoch());

@@ -31,7 +31,7 @@ impl Switch {
         Arc::clone(&self.changes)
     }
 
-    /// Whether any peer was sent a packet in the last five seconds, as far as [`Switch::tend`] has seen.
+    /// Whether a packet was sent to any peer in the last five seconds, as of the last call of [`Switch::tend`].
     pub fn has_sent_to_peers(&self) -> bool {
         self.peers.pmtu.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
     }

@@ -26,8 +26,8 @@ impl Switch {
         service.is_some_and(|service| compile::loses_ports(service, next))
     }
 
-    /// Aborts the connections of the services and ports that are about to be removed. If any of them
-    /// needs a reset, they refuse new ones until [`Switch::reopen_services`].
+    /// Aborts the connections of the services and ports that are about to be removed. If any connection needs a TCP reset, those services
+    /// refuse new connections until [`Switch::reopen_services`].
     pub fn close_services(
         &mut self,
         services: &NextServices,
@@ -58,7 +58,7 @@ impl Switch {
         !aborted.0.is_empty() && self.plane.send_probes(&aborted.0)
     }
 
-    /// Ends [`Switch::close_services`]. The backends of those that still exist serve again.
+    /// Undoes [`Switch::close_services`]: the named services that still exist accept connections again.
     pub fn reopen_services(&mut self, names: &BTreeSet<String>) -> Result<(), SwitchError> {
         let closed =
             names.iter().filter(|name| self.health.closed.remove(*name)).cloned().collect();

@@ -39,7 +39,7 @@ struct Record {
     endpoint: Arc<Endpoint>,
     container: Arc<OnceLock<String>>,
     drops: Drops,
-    /// A leaky bucket of the drops in [`Drops::sources`], in seconds.
+    /// The level of a leaky bucket, in seconds. Each drop in [`Drops::sources`] adds `SOLICITATION_SECS`, and it drains in real time.
     bucket_secs: u64,
     /// When the port's drops last indicated that the endpoint uses an address which is not its own.
     last_detection: Option<Tick>,
@@ -70,7 +70,7 @@ impl Spoofing {
 
     /// Reads the counters. Call it about once per second.
     pub(crate) fn sample(&mut self, ports: &Ports, model: &Model, now: Tick) {
-        // The first sample has the counts from before a hot restart, whose rate is unknown.
+        // Treat the first interval as infinite: the first sample includes drops from before a hot restart, whose rate is unknown.
         let elapsed_secs = self.last_sample.replace(now).map_or(u32::MAX, |last| last.age(now));
         let mut previous = std::mem::take(&mut self.records);
         for (id, port) in ports.iter() {

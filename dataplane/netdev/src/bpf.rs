@@ -81,7 +81,7 @@ impl Object {
         open: impl Fn(&str, Shape) -> Result<OwnedFd, Errno>,
     ) -> Result<Self, Errno> {
         let mut elf = aya_obj::Object::parse(bytes).map_err(|_| Errno::NOEXEC)?;
-        // clang leaves unused initialisers in `.rodata`. A program that reads global data fails to relocate.
+        // Skip data sections, where clang leaves unused initialisers (`.rodata`). Programs that read global data then fail to relocate.
         elf.maps.retain(|_, map| map.data().is_empty());
         let (definitions, mut maps) = (std::mem::take(&mut elf.maps), HashMap::new());
         for (name, map) in &definitions {
@@ -108,7 +108,7 @@ impl Object {
     /// program moves into registers, as `(old, new)`.
     pub fn load(&self, name: &str, replacements: &[(i32, i32)]) -> Result<OwnedFd, LoadError> {
         const MOVE_CONSTANT: u8 = 0xb7;
-        /// The verifier's errors and totals, without a trace of the instructions.
+        /// The log level that reports the verifier's errors and totals, without an instruction trace.
         const BPF_LOG_STATS: u32 = 4;
         let not_found = || LoadError { source: Errno::NOEXEC, log: String::new() };
         let program = self.elf.programs.get(name).ok_or_else(not_found)?;
@@ -153,7 +153,7 @@ impl Object {
     }
 }
 
-/// Creates a map. An array is zeroed.
+/// Creates a BPF map. The values of an array map start as zero.
 pub fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
     let mut attributes = NO_ATTRIBUTES;
     // SAFETY: all zeroes are valid for every member of the union.
@@ -166,7 +166,7 @@ pub fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
 
 /// A map's type, key size, value size, capacity and flags. `EINVAL` for a descriptor that is no BPF object.
 pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
-    // The start of `struct bpf_map_info`.
+    // `info` receives the first six words of `struct bpf_map_info`.
     let (mut attributes, mut info) = (NO_ATTRIBUTES, [0_u32; 6]);
     attributes.info.bpf_fd = raw_fd(map);
     (attributes.info.info, attributes.info.info_len) = (address(info.as_mut_ptr()), 24);
@@ -236,7 +236,7 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
     unsafe { call(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)
 }
 
-/// Runs a tc program on a frame that it does not lengthen. Returns its result and the frame.
+/// Runs a tc program on a frame (`BPF_PROG_TEST_RUN`), and returns its verdict and the output frame, which must not be longer.
 pub fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Vec<u8>), Errno> {
     let (mut attributes, mut output) = (NO_ATTRIBUTES, vec![0; frame.len()]);
     let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;

@@ -234,12 +234,12 @@ impl<'a> Request<'a> {
 
     /// The names of all features this kernel knows, by bit; some bits have an empty name.
     fn names(&self) -> Result<Vec<String>, Error> {
-        // Command, reserved, mask of string sets (u64, so its halves by byte order), count.
+        // `struct ethtool_sset_info`: command, reserved word, 64-bit mask of string sets (two words in host order), string count.
         let mask: [u32; 2] = zerocopy::transmute!(1_u64 << ETH_SS_FEATURES);
         let mut info = [ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0];
         self.ioctl_command("count the features of", &mut info)?;
         let feature_count = info[4].min(MAX_FEATURES);
-        // Command, string set, number of strings, strings.
+        // `struct ethtool_gstrings`: command, string set, string count, and then the strings.
         let mut words = vec![0; 3 + feature_count as usize * (STRING_BYTES / 4)];
         words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, feature_count]);
         self.ioctl_command("read the feature names of", &mut words)?;

@@ -17,9 +17,9 @@ static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/ipvlan.o");
 /// An endpoint or a gateway whose MAC address is translated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Station {
-    /// The VLAN of its frames on the wire.
+    /// The endpoint's VLAN on the parent device.
     pub vlan: Option<Vid>,
-    /// Its own MAC address.
+    /// The endpoint's untranslated MAC address.
     pub mac: MacAddr,
     /// The IP addresses that identify its incoming frames.
     pub addresses: Vec<IpAddr>,

@@ -179,7 +179,7 @@ pub fn identity_of(name_or_path: impl AsRef<Path>) -> Result<Identity, Error> {
 
 fn path_of(name_or_path: impl AsRef<Path>) -> PathBuf {
     let path = name_or_path.as_ref();
-    // Joining an absolute path replaces the directory; a relative one with a slash stays itself.
+    // A path with several components is used as it is; a bare name is looked up in `RUN_DIR`.
     if path.components().count() > 1 { path.to_owned() } else { Path::new(RUN_DIR).join(path) }
 }
 
@@ -196,7 +196,7 @@ fn share_run_dir() -> io::Result<()> {
     flock(&directory, FlockOperation::LockExclusive)?;
     let flags = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
     if mount_change(RUN_DIR, flags).is_err() {
-        // Not a mount point yet.
+        // The directory is not a mount point yet, so bind-mount it onto itself.
         mount_bind_recursive(RUN_DIR, RUN_DIR)?;
         mount_change(RUN_DIR, flags)?;
     }

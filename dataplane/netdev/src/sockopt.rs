@@ -20,7 +20,7 @@ pub const DROP_ALL: [sock_filter; 1] =
 /// Attaches a classic BPF filter, replacing the previous filter.
 pub fn attach_filter(socket: impl AsFd, program: &[sock_filter]) -> Result<(), Errno> {
     let len = u16::try_from(program.len()).map_err(|_| Errno::INVAL)?;
-    // The kernel only reads what `filter` points to.
+    // The cast to a mutable pointer is harmless: the kernel only reads the instructions.
     let program = sock_fprog { len, filter: program.as_ptr().cast_mut() };
     // SAFETY: `filter` points to `len` instructions that outlive the call.
     unsafe { set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program) }

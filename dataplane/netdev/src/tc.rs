@@ -11,7 +11,7 @@ use crate::bpf::Object;
 /// Why the ipvlan or macvlan tc programs could not be attached to a parent device.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// Not returned: a damaged object gives `ENOEXEC`.
+    /// This variant is never returned: a damaged BPF object is reported as the errno `ENOEXEC`.
     #[error("the tc programs are damaged: {0}")]
     Object(String),
     /// The kernel refused a program or its map.

@@ -7,7 +7,7 @@ use aws_lc_rs::aead::{
 use super::backend::AeadOperations;
 use super::{Cipher, ICV_LENGTH};
 
-/// Encryption cannot fail: the lowest length limit is GCM's 64 GiB.
+/// The panic message for a failed encryption, which cannot happen: packets are far below GCM's 64 GiB limit.
 const LENGTH_LIMIT_MESSAGE: &str = "a packet is below the cipher's length limit";
 
 /// An expanded key, which AWS-LC wipes when it is freed.

@@ -30,7 +30,7 @@ pub(super) const VECTORS: [KnownAnswer; 3] = [
                      61bc17d768fd9732",
         icv: 0x459018148f6cbe722fd04796562dfdb4,
     },
-    // The same draft: a 256-bit key and a 32-bit sequence number.
+    // draft-mcgrew-gcm-test-01: a 256-bit key and a 32-bit sequence number.
     KnownAnswer {
         cipher: Cipher::Aes256Gcm,
         key: "abbccddef00112233445566778899aababbccddef00112233445566778899aab",

@@ -31,7 +31,7 @@ use ghash::{HashKeyPowers, Sum};
 const BLOCK_LEN: usize = 16;
 /// Two blocks, which one register holds.
 type BlockPair = [u8; 2 * BLOCK_LEN];
-/// Block pairs between two GHASH reductions.
+/// The number of AES block pairs that are hashed per GHASH reduction.
 const GROUP_PAIRS: usize = 8;
 type BlockGroup = [BlockPair; GROUP_PAIRS];
 
@@ -104,7 +104,7 @@ impl KeySchedule {
         let (groups, pairs): (&mut [BlockGroup], _) = pairs.as_chunks_mut();
         let blocks = 2 * pairs.len() + tail.len().div_ceil(BLOCK_LEN);
         let mut power_index = HashKeyPowers::H1_INDEX - blocks;
-        // The last multiplication of the AAD's hash is combined with the first of the text's.
+        // The AAD hash still needs one multiplication by the hash key, which is merged with the first one for the ciphertext.
         let mut hash_power_index = power_index - 1;
         if !groups.is_empty() {
             (hash, hash_power_index) = (ghash::multiply(hash, self.powers.first()), power_index);
@@ -336,14 +336,14 @@ fn mask(length: usize) -> __m128i {
     window(&[[0xff; BLOCK_LEN], [0; BLOCK_LEN]], length)
 }
 
-/// The 16 bytes that consist of the last `length` bytes of the first block, and the start of the second.
+/// Loads 16 bytes that straddle two blocks: the last `length` bytes of the first, followed by the start of the second.
 #[inline(always)]
 fn window(blocks: &[[u8; BLOCK_LEN]; 2], length: usize) -> __m128i {
     let window = blocks.as_flattened()[BLOCK_LEN - length..].first_chunk();
     window.map_or(ZERO, |window: &[u8; BLOCK_LEN]| transmute!(*window))
 }
 
-/// Writes less than a block, with fixed-size stores.
+/// Stores the first `target.len()` bytes of `bytes`, fewer than 16, using only fixed-size stores.
 #[inline(always)]
 fn write(mut target: &mut [u8], mut bytes: u128) {
     for length in [8, 4, 2, 1] {

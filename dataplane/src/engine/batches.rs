@@ -48,8 +48,7 @@ impl<P: Pipeline> Engine<P> {
             self.pipeline.open_batches(packets, &mut split_packets, &mut self.pool, dropped);
             counters.rx_packets.add(split_packets.len() as u64);
         }
-        // Decrypted packets have their tunnel as the ingress port, and the others the underlay. The pipeline takes one
-        // port's packets at a time.
+        // The pipeline processes one ingress port at a time, so group by port: the tunnel for decrypted packets, the underlay for others.
         while let Some(from) = split_packets.first().map(|first| first.in_port) {
             let count =
                 split_packets.iter().take(BATCH).take_while(|next| next.in_port == from).count();

@@ -64,7 +64,7 @@ impl QueueMirror {
         if length == data.len() {
             (copy.offload, copy.layers) = (packet.offload, layers);
         } else {
-            // The offloads of a truncated copy cannot be completed.
+            // A truncated copy cannot be checksummed or segmented, so clear its pending offloads.
             copy.offload = Offload::PLAIN;
         }
         match self.ring.push(WorkerMessage::Transmit(self.mirror.to, copy)) {

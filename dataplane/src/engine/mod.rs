@@ -36,18 +36,18 @@ pub use restart::QueueHandoff;
 use rings::MAX_DEFERRED;
 pub use rings::{Punted, RingSender, Rings, WorkerMessage};
 
-/// Packets per call of [`Pipeline::decide`]: with their table rows they fit a 32 KiB L1 cache.
+/// Packets per call of [`Pipeline::decide`], chosen so that they and their table entries fit a 32 KiB L1 cache.
 const CHUNK_PACKETS: usize = 64;
 
 /// Where a port's packets are transmitted.
 pub enum Placement {
-    /// On this queue of this worker.
+    /// The port's packets are transmitted on this queue, which this worker owns.
     Here(Box<dyn Port>),
-    /// On the worker that has the port's only queue.
+    /// The port's packets are passed to another worker, which owns the port's only queue.
     At(WorkerId),
-    /// To heddle's host stack: the port is a network's gateway.
+    /// The port is a network's gateway: its packets go to heddle's internal IP stack.
     Host,
-    /// On another port's queue: a tunnel transmits on the underlay port.
+    /// The port is a tunnel: its packets are transmitted on the queue of this underlay port.
     Through(PortId),
 }
 
@@ -257,7 +257,7 @@ impl<P: Pipeline> Engine<P> {
         self.dispatch_batch(batch);
     }
 
-    /// One packet at a time, so that the traces of packets do not interleave.
+    /// Runs the pipeline on one packet at a time, so that the traces of packets do not interleave.
     #[cold]
     #[inline(never)]
     fn run_traced(&mut self, batch: &mut Vec<Packet>) {
@@ -281,8 +281,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Counts decapsulated packets on their tunnel port, in addition to the underlay port. After
-    /// the decision, `in_port` is the tunnel.
+    /// Counts decapsulated packets on their tunnel port, in addition to the underlay port. The pipeline has set their `in_port` to the
+    /// tunnel.
     #[inline(never)]
     fn count_tunnel_rx(&self, batch: &[Packet]) {
         for run in batch.chunk_by(|packet, next| packet.in_port == next.in_port) {
@@ -431,7 +431,8 @@ impl<P: Pipeline> Engine<P> {
             return self.drop_and_report::<T>(drops::NO_QUEUE, packet);
         };
         match &mut slot.placement {
-            // The device's offloads do not reach the inner packet.
+            // The underlay device cannot checksum or segment the inner packet, so only packets without pending offloads are queued
+            // directly.
             Target::Queue(queue) if OffloadSet::NO_OFFLOADS.contains(packet.offload) => {
                 if queue.transmit.len() == BATCH {
                     queue.flush(&mut self.pool, &slot.counters);

@@ -39,12 +39,12 @@ impl From<Placement> for Target {
 pub(super) struct Queue {
     pub(super) port: Box<dyn Port>,
     pub(super) capabilities: Capabilities,
-    /// The capabilities as a bit table, for the per-packet test.
+    /// The port's offload capabilities as a bit set, for a fast check per packet.
     pub(super) accepted_offloads: OffloadSet,
     pub(super) transmit: Vec<Packet>,
-    /// The bytes in `transmit`. A UDP GSO batch counts its headers once per datagram.
+    /// The total length of the packets that wait for transmission. A UDP GSO batch counts its headers once per datagram.
     pub(super) bytes: u64,
-    /// How many more datagrams than packets `transmit` holds, because a UDP GSO batch is one packet with several datagrams.
+    /// The number of waiting datagrams minus the number of waiting packets. They differ because a UDP GSO batch is one packet.
     pub(super) extra_datagrams: u64,
     pub(super) dirty: bool,
     pub(super) mirror: Option<Box<QueueMirror>>,

@@ -31,7 +31,7 @@ pub struct Punted {
 #[derive(Debug)]
 pub struct RingSender<T> {
     ring: Producer<T>,
-    /// `None` if the consumer is polled, as in tests.
+    /// Wakes the consumer thread; `None` if the consumer polls, as in tests.
     bell: Option<Arc<Bell>>,
     /// Whether an item was pushed since the consumer was last woken.
     has_new_items: bool,
@@ -63,7 +63,7 @@ impl<T> RingSender<T> {
         if std::mem::take(&mut self.has_new_items)
             && let Some(bell) = &self.bell
         {
-            // If the wake-up fails, the items wait for the next one.
+            // A failed wake-up is ignored: the items stay in the ring until the next one.
             let _ = bell.ring();
         }
     }

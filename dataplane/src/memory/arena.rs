@@ -69,7 +69,7 @@ pub struct Arena {
     mapped_bytes: usize,
     geometry: Geometry,
     memfd: OwnedFd,
-    /// The number of free slots in pools that have been dropped.
+    /// The number of free buffers in dropped pools. The arena is unmapped only if this covers all buffers.
     slots_of_dropped_pools: AtomicUsize,
 }
 
@@ -211,7 +211,7 @@ impl Arena {
             .or_else(|_| Self::map_pages(geometry, bytes, MemfdFlags::empty()))
     }
 
-    /// Maps pages of one size. Huge pages are reserved here, or the call fails.
+    /// Creates and maps the memfd with the page size that `kind` selects. With huge pages, it fails unless all can be reserved.
     fn map_pages(geometry: Geometry, bytes: usize, kind: MemfdFlags) -> Result<Self, ArenaError> {
         let to_error = |step| move |source| ArenaError::System { bytes, step, source };
         let memfd = rustix::fs::memfd_create("heddle-packets", MemfdFlags::CLOEXEC | kind)

@@ -91,7 +91,7 @@ impl Frame {
         WorkerId((self.0.as_ptr().addr() & OWNER_MASK) as u8)
     }
 
-    /// The class of the slot.
+    /// The buffer's size class: small or large.
     #[inline(always)]
     pub fn size(&self) -> Size {
         if self.0.as_ptr().addr() & LARGE_SLOT_FLAG == 0 { Size::Small } else { Size::Run }

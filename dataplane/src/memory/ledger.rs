@@ -51,7 +51,7 @@ pub enum Purpose {
 pub enum Return {
     /// The slot's frame: all its descriptors have returned.
     Frame(Frame),
-    /// Other descriptors of the slot are still outstanding.
+    /// The buffer was submitted as several descriptors, and the kernel has not returned all of them yet.
     Part,
     /// The slot was not given to the kernel on this socket and ring.
     Foreign,
@@ -79,9 +79,9 @@ pub struct Lent(HashMap<u64, [u32; 2]>);
 #[derive(Debug)]
 pub struct Ledger {
     arena: Arc<Arena>,
-    /// The first header word holds the last allocated ID.
+    /// One ownership entry per packet buffer. The first word of the header holds the last allocated owner ID.
     lines: SharedLines,
-    /// The value of a ledger entry whose buffer this process holds.
+    /// The ownership entry that marks a buffer as held by this process, rather than by the kernel.
     this_process_entry: u64,
 }
 
@@ -290,7 +290,7 @@ impl Borrower {
 // the socket's ID. A buffer that the kernel does not hold has no descriptors, and the ID of the process that holds it.
 const TAG_MASK: u16 = 0x1ff;
 const TRANSMIT_BIT: u64 = 1 << 9;
-/// The ledger entry of a buffer that the old process has released in a hot restart.
+/// The ownership entry of a buffer that the old process has released in a hot restart.
 const FREE_ENTRY: u64 = 1 << 10;
 const DESCRIPTOR_COUNT_SHIFT: u32 = 16;
 const DESCRIPTOR_COUNT_MASK: u64 = 0xff << DESCRIPTOR_COUNT_SHIFT;
@@ -421,7 +421,7 @@ mod tests {
         };
         assert_eq!((frame.home(), frame.size()), (WorkerId(0), Size::Small));
         pools[0].give(frame);
-        // The first process exits.
+        // Simulate the old process's exit, with this frame still in use.
         let _ = in_use;
         pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::All));
         assert_eq!(free_slots(&mut pools), SLOTS - 1);

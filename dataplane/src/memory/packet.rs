@@ -33,8 +33,7 @@ pub enum Kind {
     Malformed,
 }
 
-/// A frame's parsed header offsets, 8 bytes. Offsets count from the frame's first byte, behind
-/// its outer headers if it has any.
+/// A frame's parsed header offsets, 8 bytes. Offsets count from the frame's first byte; for a tunnelled frame, from the inner frame's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(C, align(4))]
 pub struct Layers {
@@ -215,7 +214,7 @@ impl Packet {
         self.frame.size().bytes() - usize::from(self.start)
     }
 
-    /// The slot from the packet's first byte on. Fill it, then call [`Packet::set_len`].
+    /// The writable buffer from the packet's first byte to the buffer's end. Fill it, then call [`Packet::set_len`].
     #[inline(always)]
     pub fn room(&mut self) -> &mut [u8] {
         let (start, capacity) = (usize::from(self.start), self.capacity());

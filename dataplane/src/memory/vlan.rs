@@ -52,7 +52,7 @@ fn adjust_checksum(offload: Offload, adjust: impl FnOnce(u16) -> Option<u16>) ->
     }
 }
 
-/// The layers after a tag was inserted. The layer 3 offset is too small to overflow.
+/// The header offsets after a VLAN tag was inserted. The layer 3 offset is too small to overflow.
 #[inline(always)]
 fn after_push(layers: Layers) -> Layers {
     let l3 = if layers.l3 == 0 { 0 } else { layers.l3.saturating_add(TAG_U8) };
@@ -65,7 +65,7 @@ fn after_push(layers: Layers) -> Layers {
     }
 }
 
-/// The layers after a tag was removed; zero offsets stay zero.
+/// The header offsets after a VLAN tag was removed. Zero offsets, which mean absent headers, stay zero.
 #[inline(always)]
 fn after_pull(layers: Layers) -> Layers {
     let (l3, l4) = (layers.l3.saturating_sub(TAG_U8), layers.l4.saturating_sub(TAG_U8));

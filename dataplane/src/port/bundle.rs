@@ -9,7 +9,7 @@ use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 
-/// Queues as one port: all of them receive, in round-robin order, and the first transmits.
+/// Combines several queues into one port. They are polled round-robin for receiving, and the first one transmits.
 pub struct Bundle {
     queues: Vec<Box<dyn Port>>,
     /// The queue that the next receive starts with, so that a busy one cannot starve the others.

@@ -53,7 +53,7 @@ pub(super) struct Counts {
     pub(super) bytes: u64,
 }
 
-/// The messages of one call to the device.
+/// The messages that are passed to the device in one send call.
 #[derive(Default)]
 struct SendBatch<'a> {
     /// The slices of all messages, concatenated.

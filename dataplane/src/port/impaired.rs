@@ -30,7 +30,7 @@ pub struct Impaired<P> {
     rng_state: u64,
     /// Delayed frames, with their delivery times.
     delay_queue: VecDeque<(Nanos, Packet)>,
-    /// The frame that the next one overtakes.
+    /// A frame that is held back for reordering, and delivered after the next frame.
     reordered_packet: Option<Packet>,
 }
 
@@ -81,7 +81,7 @@ impl<P: Port> Port for Impaired<P> {
         let is_idle = packets.is_empty();
         packets.into_iter().for_each(|packet| self.impair(pool, packet, arrival));
         if is_idle && self.delay_queue.is_empty() {
-            // No later frame is queued that could overtake it.
+            // Release the frame that was held back for reordering, since no later frame has arrived to overtake it.
             self.delay_queue.extend(self.reordered_packet.take().map(|packet| (now, packet)));
         }
         while self.delay_queue.front().is_some_and(|(due, _)| *due <= now)

@@ -182,7 +182,7 @@ impl Port for Limited {
         self.transmit_due(pool, now, counters);
         let mut scratch = std::mem::take(&mut self.scratch);
         let mut status = match budget.min(self.received.room()) {
-            // The timer makes the port readable when the queue has room again.
+            // The delay queue is full, so receive nothing. The timer wakes the worker when a queued packet is due.
             0 => ReceiveStatus::Empty,
             room => self.port.receive(pool, &mut scratch, room, now, counters),
         };
@@ -210,8 +210,7 @@ impl Port for Limited {
         queue.apply_rate_change(meter);
         let mut due = std::mem::take(&mut self.scratch);
         drain_each(packets, |packet| {
-            // A packet that does not fit the queue consumes no rate; otherwise a flood would use
-            // all of it.
+            // Charge the rate limit only for packets that fit the delay queue; otherwise dropped packets of a flood would use up the rate.
             let departure = (queue.room() > 0).then(|| meter.reserve(wire_size(&packet), now));
             match departure.flatten() {
                 Some(departure) if departure <= now && queue.0.is_empty() => due.push(packet),

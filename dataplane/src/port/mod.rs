@@ -136,7 +136,7 @@ pub struct Refused {
     pub failed: u64,
     /// Packets dropped by the rate limit.
     pub limited: u64,
-    /// Packets delayed by the rate limit, which are counted when they leave.
+    /// Packets that the rate limit has queued. They are counted as transmitted when they are sent.
     pub held: u64,
     /// The total length of these packets.
     pub bytes: u64,

@@ -84,8 +84,8 @@ impl ScatterBuffer {
         self.large.capacity()
     }
 
-    /// If `read_len` bytes were a BIG TCP packet, copies its start into `big_buffer`, which has the
-    /// rest from the [capacity](Self::capacity) on. Returns the frame and its offload state.
+    /// If the read returned a BIG TCP packet, copies its first bytes into `big_buffer`, which already holds the bytes beyond this buffer's
+    /// [capacity](Self::capacity). Returns the whole frame and its offload state.
     #[inline]
     pub(super) fn assemble_big_tcp<'w>(
         &mut self,

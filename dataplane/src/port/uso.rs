@@ -31,7 +31,7 @@ pub(super) fn is_missing() -> bool {
     SUPPORTED.get() == Some(&false)
 }
 
-/// Records the result of setting a TAP's offloads.
+/// Caches whether the kernel supports UDP segmentation offload, as found by setting a TAP's offloads.
 pub(super) fn record(supported: bool) {
     let _ = SUPPORTED.set(supported);
 }

@@ -22,7 +22,7 @@ const HEADER_BYTES: usize = 4096;
 const MAGIC: u64 = u64::from_be_bytes(*b"hdlLINES");
 const HEADER_VERSION: u64 = 1;
 
-/// Linux 6.1 and later (`asm-generic/mman-common.h`).
+/// The madvise(2) request that collapses a range into huge pages; Linux 6.1 and later (`asm-generic/mman-common.h`).
 const MADV_COLLAPSE: c_int = 25;
 
 /// `BPF_MAP_TYPE_ARRAY` and `BPF_F_MMAPABLE` (`linux/bpf.h`).
@@ -231,7 +231,7 @@ impl Mapping {
     }
 }
 
-/// The size of a BPF array that can be mapped.
+/// The size in bytes of a BPF array map; `None` if `file` is not an array that supports mmap(2).
 fn array_size(file: BorrowedFd<'_>) -> Option<u64> {
     let Ok([ARRAY_MAP, _, value, entries, MMAPABLE]) = bpf::shape_of(file) else { return None };
     Some(u64::from(value) * u64::from(entries))
@@ -242,7 +242,7 @@ const fn is_private(mode: u32) -> bool {
     mode & 0o077 == 0
 }
 
-/// The size of a memfd that cannot shrink, or of a private file. A file with a name cannot be sealed.
+/// The size of a file that is safe to map: a memfd sealed against shrinking, or a named file (which cannot be sealed) private to its owner.
 fn fixed_size(file: &OwnedFd) -> Result<u64, SharedError> {
     let os_error = |call| move |source| system_error(call, 0, source);
     let seals = fcntl_get_seals(file).map_err(os_error("fcntl(F_GET_SEALS)"))?;

@@ -170,7 +170,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         drop(self.deferred_close()(queue));
     }
 
-    /// Returns a function that wraps a detached queue for closing.
+    /// Returns a function that wraps a detached queue in a guard, which closes the queue on the thread that drops it.
     fn deferred_close(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
         let (commands, bell) = (self.commands.clone(), Arc::clone(&self.bell));
         move |queue| DetachedQueue { queue: Some(queue), commands, bell }

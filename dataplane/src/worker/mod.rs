@@ -146,12 +146,12 @@ enum PauseState {
     /// The worker receives nothing, but still processes packets from other workers. The flag records whether it had work
     /// since the last query.
     Finishing(bool),
-    /// Another process has the ports.
+    /// A hot restart has handed the ports to another process.
     HandedOff,
 }
 
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// The maximum number of packets that wait at a port.
+/// The maximum number of packets that are read when a port is drained.
 const MAX_BACKLOG: usize = 1 << 16;
 
 impl<P: Pipeline> Worker<P> {
@@ -176,7 +176,8 @@ impl<P: Pipeline> Worker<P> {
                 && self.polling.expects_response()
                 && let [port] = self.hot_ports[..]
             {
-                // Forward the expected response first, before spending system calls on queues that are probably empty.
+                // In request/response traffic, poll this port for one packet first, before spending system calls on queues that are
+                // probably empty.
                 self.poll_port(port, 1, now);
             }
             let was_busy = self.iterate(now);
@@ -189,13 +190,13 @@ impl<P: Pipeline> Worker<P> {
             if !was_busy {
                 self.yield_core();
             }
-            // Polls in every iteration; otherwise a busy port would delay responses on other ports.
+            // Check epoll in every iteration; otherwise a busy port would delay packets on other ports.
             let result = self.poll.poll(&mut events, Some(Duration::ZERO));
             self.mark_hot(&events, result.is_ok());
         }
     }
 
-    /// Lets the receiver of the last packets run, if it may be waiting for this core.
+    /// Yields the CPU, since the process that receives the packets just sent may be waiting to run on this core.
     fn yield_core(&mut self) {
         let start = self.now();
         if self.polling.should_yield(start) {
@@ -247,7 +248,7 @@ impl<P: Pipeline> Worker<P> {
         let started = self.now();
         let bell = Arc::clone(&self.bell);
         let asleep = bell.prepare();
-        // Work from before `prepare` is found here; later work triggers a wake-up.
+        // This last poll finds work that arrived before the worker was marked asleep; later work triggers a wake-up.
         if !self.iterate(started) {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
@@ -333,7 +334,7 @@ impl<P: Pipeline> Worker<P> {
     }
 
     fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
-        // Pending messages for this port must not reach a later port with the same number.
+        // Process pending messages for this port now, so that they cannot reach a later port with the same number.
         let now = self.now();
         self.engine.run_errands(&mut self.batch, now);
         for device in self.engine.queue(port).map(Port::readiness).unwrap_or_default() {

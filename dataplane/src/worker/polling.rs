@@ -47,7 +47,7 @@ pub(super) struct Polling {
     /// a period with a packet lowers it by a quarter.
     backoff: u32,
     skips_left: u32,
-    /// The length and the end of the last period without polling.
+    /// The duration and the end time of the last suspension of busy polling, in nanoseconds.
     suspension: u64,
     suspended_until: Nanos,
     /// When the current suspension began or was renewed, and the host's idle time then.
@@ -150,7 +150,7 @@ mod tests {
         Nanos(count * 1000)
     }
 
-    /// The microseconds of polling after each of 4,000 batches with this pause between them.
+    /// Simulates 4,000 batches that are `pause` microseconds apart, and returns how many microseconds the worker polled after each.
     fn polling_times(polling: &mut Polling, ports: [u16; 2], pause: u64) -> Vec<u64> {
         let mut time = polling.last_batch.1.0 / 1000;
         let poll_time = |port: u16| {
@@ -189,7 +189,7 @@ mod tests {
         assert!(!polling.should_yield(micros(0)), "no traffic");
         polling.record_batch(PortId(1), micros(0));
         let mut now = 0;
-        // The milliseconds without polling after a pause and a yield of so many microseconds.
+        // Simulates a pause and then a yield, both in microseconds, and returns how many milliseconds busy polling is suspended.
         let mut suspension = |pause, length| {
             now += pause + length;
             polling.record_yield(micros(now - length), micros(now), || None);

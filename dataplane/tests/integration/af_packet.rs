@@ -26,7 +26,7 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
             let read = move || counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read();
             worker.ask(move |_| read()).unwrap()
         };
-        // Frames that a container sent before the other port was attached.
+        // Record the initial drop counts, which include frames that a container sent before the other port was attached.
         let drops_at_start = sides.each_ref().map(own_drops);
         for to in addresses(2) {
             check_echo(&sides, to);

@@ -46,12 +46,12 @@ impl Fixture {
         Self { worker, programs, meters: Vec::new(), sides, umem, switch, _bpffs: bpffs }
     }
 
-    /// Gives the worker a port on each side.
+    /// Opens an AF_XDP port on each veth, and attaches it to the worker.
     fn open(&mut self, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
         self.meters.clear();
         for (side, program) in self.sides.iter().zip(&mut self.programs) {
             let mut queue = None;
-            // A queue is free again some time after its last socket was closed.
+            // Retry, because the kernel releases a device queue only some time after its last socket was closed.
             wait_until(|| {
                 let result = self.switch.run(|| open(&self.umem, settings(side)));
                 !queue.insert(result).as_ref().is_err_and(Error::is_busy)
@@ -148,7 +148,7 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
     };
     std::thread::scope(|scope| {
         let thread = scope.spawn(reopen_ports);
-        // Frames of one and of three buffers.
+        // Alternate between frames that need one UMEM buffer and frames that need three.
         for length in [67, 8900].into_iter().cycle().take_while(|_| !thread.is_finished()) {
             // A full socket buffer is harmless here.
             let _ = socket.send_to(&[7; 8900][..length], ("10.67.0.255", 9));

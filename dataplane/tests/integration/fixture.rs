@@ -117,7 +117,7 @@ impl Endpoint {
     }
 }
 
-/// Sends many windows and an odd number of bytes to the second container's address `to`, and checks the echo.
+/// Sends a TCP stream of many windows and an odd length to the second container's address `to`, and checks that it is echoed.
 pub(crate) fn check_echo([client, server]: &[Endpoint; 2], to: IpAddr) {
     let with_timeouts = |stream: TcpStream| {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();

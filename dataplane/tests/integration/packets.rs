@@ -17,7 +17,7 @@ pub(crate) struct GsoSpec {
     pub(crate) v6: bool,
     pub(crate) udp: bool,
     pub(crate) vlan: Option<u16>,
-    /// Words of TCP options.
+    /// The length of the TCP options, in 32-bit words.
     pub(crate) options: usize,
     pub(crate) flags: u8,
     pub(crate) identification: u16,

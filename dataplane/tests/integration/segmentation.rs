@@ -14,8 +14,8 @@ use crate::packets::{GsoSpec, OffloadedFrame, any_spec, coalesce, naive_sum, seg
 /// The maximum number of datagrams that are coalesced.
 const UDP_SEGMENTS: usize = 64;
 
-/// A segment as another stack reads it: identification, sequence number, flags and payload.
-/// Panics if a checksum or a length is wrong.
+/// Parses a segment with etherparse, and returns its IP ID, sequence number, TCP flags and payload. Panics if a checksum or a length is
+/// wrong.
 fn parse_segment(frame: &[u8]) -> (u16, u32, u8, Vec<u8>) {
     let sliced = LaxSlicedPacket::from_ethernet(frame).unwrap();
     assert!(sliced.stop_err.is_none(), "{:?}", sliced.stop_err);
@@ -138,7 +138,7 @@ proptest! {
         prop_assume!(size < 60_000 && spec.payload <= UDP_SEGMENTS * usize::from(spec.gso_size));
         let spec = GsoSpec { flags: spec.flags & !tcp::CWR, ..spec };
         let (frame, offload) = spec.build();
-        // Splits it into smaller GSO packets of `pieces` segments each.
+        // Split the packet into smaller GSO packets of `pieces` segments each.
         let large_offload = Offload { gso_size: u16::try_from(size).unwrap(), ..offload };
         let mut parts = segment_all(&frame, large_offload, Finish::Partial);
         let headers = frame.len() - spec.payload;
@@ -212,7 +212,7 @@ fn failed_segment_write_leaves_the_buffer_unchanged() {
     assert!(slot.iter().all(|byte| *byte == 0xee));
 }
 
-/// Whether the second of two segments is still accepted after these bits of one byte are flipped.
+/// Whether GRO still coalesces two segments after `bits` are flipped in byte number `byte` of the second.
 fn joins_after_flip(udp: bool, v6: bool, byte: usize, bits: u8) -> bool {
     let mut segments = bulk_segments(udp, v6);
     segments[1].0[byte] ^= bits;
@@ -235,7 +235,7 @@ fn set_ip_id(frame: &mut [u8], id: u16) {
 #[test]
 fn only_equal_headers_coalesce() {
     assert!(joins_after_flip(false, false, 0, 0) && joins_after_flip(true, true, 0, 0));
-    // Offsets into frames of Ethernet, IP without options, and layer 4.
+    // The offsets of the Ethernet, IP (without options) and TCP header fields whose change must prevent coalescing.
     let link = [0, 6, 12];
     let ipv4 = [14 + 1, 14 + 4, 14 + 8, 14 + 12, 14 + 16];
     let ipv6 = [14, 14 + 3, 14 + 7, 14 + 8, 14 + 24];

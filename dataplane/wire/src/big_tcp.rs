@@ -18,7 +18,7 @@ const PART_PAYLOAD: usize = 0xffff - 120;
 
 const L3: usize = ethernet::HEADER_LEN;
 
-/// The hop-by-hop header that many kernels add over IPv6, and how it starts (RFC 2675, 2).
+/// The length and the first bytes of the IPv6 hop-by-hop header with the jumbo payload option, which many kernels add (RFC 2675, 2).
 const JUMBO_LEN: usize = 8;
 const JUMBO_BEFORE_TCP: [u8; 4] = [protocol::TCP, 0, 0xc2, 4];
 
@@ -152,7 +152,7 @@ mod tests {
 
     const SEQUENCE: u32 = u32::MAX - 67;
 
-    /// A FIN with this payload; over IPv6 with `jumbo` bytes of hop-by-hop header.
+    /// Builds a BIG TCP packet with FIN set. Over IPv6, it has a hop-by-hop header of `jumbo` bytes.
     fn big_packet(gso: Gso, jumbo: usize, payload: &[u8]) -> (Vec<u8>, Offload) {
         let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
         let (ip, length_at) = match gso {

@@ -26,8 +26,7 @@ pub fn pseudo_v6(source: &[u8; 16], destination: &[u8; 16], protocol: u8, length
         .combine(Sum::long(length))
 }
 
-/// The sum of the pseudo-header of the packet that `layers` found in `frame`, for `length` bytes
-/// of layer 4.
+/// The pseudo-header sum of the IP packet in `frame`, whose header offsets are `layers`, for a layer 4 length of `length` bytes.
 #[inline]
 pub(super) fn pseudo(frame: &[u8], layers: &Layers, length: u16) -> Sum {
     let packet = frame.get(layers.l3..).unwrap_or_default();
@@ -170,7 +169,7 @@ mod tests {
 
     #[test]
     fn a_udp_checksum_completes_to_all_ones_instead_of_zero() {
-        // A header whose sum is 0xffff with this seed in its checksum field.
+        // A UDP header whose words sum to 0xffff, so that its checksum computes to zero.
         let mut datagram = [0, 1, 0, 2, 0, 8, 0xff, 0xf4];
         complete(&mut datagram, &mut partial(0, 6)).unwrap();
         assert_eq!(datagram[6..], [0xff, 0xff]);

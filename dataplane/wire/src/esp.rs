@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn header_layout_matches_the_specification() {
-        // SPI and sequence number of RFC 7634's appendix A, with its vector.
+        // The SPI, sequence number and IV of the example in RFC 7634, appendix A.
         let bytes = [1, 2, 3, 4, 0, 0, 0, 5, 0x10, 0x11, 0x12, 0x13, 0x14, 0x15, 0x16, 0x17];
         let header = Header::ref_from_bytes(&bytes).unwrap();
         assert_eq!(header.to_string(), "ESP 0x01020304, sequence number 5");

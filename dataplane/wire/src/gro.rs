@@ -65,7 +65,7 @@ struct Segment {
 #[derive(Clone, Copy, Debug)]
 struct Ipv4IdSequence {
     last_id: u16,
-    /// Whether they are constant; unknown before the second segment.
+    /// Whether the IPv4 ID is the same in all segments; `None` until the second segment.
     is_constant: Option<bool>,
 }
 
@@ -307,7 +307,7 @@ impl Segment {
         }
         if offload.is_super() {
             self.segment_size = usize::from(offload.gso_size);
-            // The checksum of an unverified GSO packet says nothing about its segments.
+            // An unverified GSO packet is not coalesced: its checksum field does not validate its individual segments.
             let is_valid =
                 offload.gso == self.gso && (1..=self.bytes()).contains(&self.segment_size);
             return (is_valid && offload.checksum != Checksum::Unverified).then_some(self);
@@ -329,7 +329,7 @@ impl Ipv4IdSequence {
         Self { last_id, is_constant: (segments > 1).then_some(false) }
     }
 
-    /// The IPv4 ID state after `next`; `None` if its ID neither continues the sequence nor may stay constant.
+    /// The IPv4 ID state after adding `next`; `None` if its ID is neither the next in sequence nor a permitted repeat (with DF).
     #[inline(always)]
     fn followed_by(self, frame: &[u8], next: &Segment) -> Option<Self> {
         if next.layers.version == Version::V6 {
@@ -358,7 +358,7 @@ fn has_valid_checksums(frame: &[u8], layers: &Layers, offload: Offload) -> bool 
 
 #[inline(always)]
 fn has_valid_ip_header(frame: &[u8], layers: &Layers) -> bool {
-    // Without options, so that the length is known and the sum unrolled.
+    // A fixed-size header (IPv4 options are never coalesced) lets the compiler unroll the checksum loop.
     let header = || frame.get(layers.l3..)?.first_chunk::<{ ipv4::HEADER_LEN }>();
     layers.version == Version::V6 || header().is_some_and(|header| Sum::of(header).is_right())
 }
@@ -454,7 +454,7 @@ fn finish_udp(datagram: &mut [u8], length: u16, pseudo_header_sum: U16) -> u16 {
     udp::CHECKSUM_OFFSET
 }
 
-/// A length within a GSO packet: at most [`MAX_FRAME_LEN`].
+/// Casts a length within a GSO packet, which is at most [`MAX_FRAME_LEN`] and so fits 16 bits.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME_LEN")]
 const fn to_u16(value: usize) -> u16 {

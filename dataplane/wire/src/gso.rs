@@ -88,8 +88,8 @@ enum IpFields {
     V6,
 }
 
-/// The per-segment fields of the layer 4 header. `common_sum` is the sum of the pseudo-header and the
-/// header without those fields, both lengths and the checksum.
+/// The layer 4 header fields that change per segment. `common_sum` is the checksum sum of the pseudo-header and the header, excluding those
+/// fields, the lengths and the checksum.
 #[derive(Clone, Copy, Debug)]
 enum TransportFields {
     Tcp { sequence_number: u32, data_offset: u8, flags: u8, pseudo: Sum, common_sum: Sum },
@@ -267,7 +267,7 @@ impl IpFields {
 }
 
 impl TransportFields {
-    /// The plan, and the header's length in bytes.
+    /// Parses the TCP or UDP header, and returns its per-segment fields and its length in bytes.
     fn plan(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
         let layer4 = frame.get(layers.l4..layers.end).unwrap_or_default();
         let pseudo = checksum::pseudo(frame, layers, 0);
@@ -364,7 +364,7 @@ impl Position {
     }
 }
 
-/// A length within an IP packet, which is below 65,536 plus the link's header.
+/// Casts a length within an IP packet to 16 bits. It is below 65,536 plus the link-layer header.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "layers of an IP packet, see above")]
 const fn to_u16(value: usize) -> u16 {

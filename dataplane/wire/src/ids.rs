@@ -83,7 +83,7 @@ impl FromStr for MacAddr {
     type Err = BadMac;
 
     fn from_str(text: &str) -> Result<Self, BadMac> {
-        // Six octets, Cisco's three groups, or one number.
+        // Accepted formats: six octets separated by `:` or `-`, Cisco's three dotted groups, or 12 hex digits.
         let (parts, width): (Vec<_>, _) = match text.chars().find(|c| ":-.".contains(*c)) {
             Some('.') => (text.split('.').collect(), 4),
             Some(separator) => (text.split(separator).collect(), 2),
@@ -109,7 +109,7 @@ pub struct PortId(pub u16);
 pub struct SegmentId(pub u16);
 
 impl SegmentId {
-    /// No segment: nothing is forwarded in it.
+    /// The reserved ID that means no layer 2 segment. No frames are forwarded with it.
     pub const NONE: Self = Self(0);
 }
 

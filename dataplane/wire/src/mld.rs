@@ -80,7 +80,7 @@ fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     let code = header.max_resp.get();
     let millis = match (rest.len(), code) {
         (0, _) | (4.., ..0x8000) => code.into(),
-        // Like the code of 8 bits, with 12 bits of mantissa (RFC 3810, 5.1.3).
+        // A floating-point time code like IGMP's 8-bit one, with a 12-bit mantissa (RFC 3810, 5.1.3).
         (4.., _) => u64::from(code & 0xfff | 0x1000) << ((code >> 12 & 7) + 3),
         _ => return None,
     };

@@ -117,7 +117,7 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     match protocol {
         protocol::TCP => position == (0, tcp::CHECKSUM_OFFSET),
         protocol::UDP => position == (0, udp::CHECKSUM_OFFSET) || start >= udp::HEADER_LEN,
-        // RFC 9260, 3.1.
+        // SCTP's checksum is at offset 8 of its header (RFC 9260, 3.1).
         protocol::SCTP => position == (0, 8),
         protocol::ICMP | protocol::ICMPV6 | protocol::IGMP => position == (0, 2),
         _ => true,
@@ -241,7 +241,7 @@ mod tests {
             prop_assert_eq!(&frame, &expected);
             prop_assert_eq!(recognise_in_tunnel(&frame), None);
 
-            // If the outer checksum is valid for the bytes as they are, they are application data.
+            // If the outer checksum is already valid, the payload only looks like a partial checksum, and must stay unchanged.
             let mut data = tunnelled(&partial, Some(&partial), v6);
             prop_assert!(!complete_in_tunnel(&mut data));
             prop_assert_eq!(data, tunnelled(&partial, Some(&partial), v6));
@@ -295,7 +295,8 @@ mod tests {
             assert!(accepts(&frame, l4 + 8, expected) && !accepts(&frame, l4, expected));
             assert!(!accepts(&frame[..frame.len() - 1], l4 + 8, expected), "it is not whole");
         }
-        // MPLS is not parsed, but ARP is.
+        // A partial checksum behind an MPLS header is accepted, since heddle cannot parse MPLS to check it. One in an ARP packet is
+        // rejected.
         let non_ip_frame = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
         let mpls = non_ip_frame([0x88, 0x47]);
         assert!(accepts(&mpls, 38, 16) && !accepts(&mpls, 6, 0));

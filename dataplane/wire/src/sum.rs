@@ -76,7 +76,7 @@ impl Sum {
     /// The sum in 16 bits: what a partial checksum's field holds.
     #[inline(always)]
     pub const fn fold(self) -> U16 {
-        // A word plus its rotation by half has the sum of its halves, with the carry, in the upper half.
+        // Adding a value to its half-width rotation leaves the one's-complement sum of both halves in the upper half.
         let sum = (self.0.wrapping_add(self.0.rotate_left(32)) >> 32) as u32;
         let sum = (sum.wrapping_add(sum.rotate_left(16)) >> 16) as u16;
         U16::from_bytes(sum.to_ne_bytes())

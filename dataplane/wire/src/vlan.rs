@@ -91,7 +91,7 @@ impl Tag {
     }
 }
 
-/// The reserved identifier, which is also the mask of all identifiers.
+/// The reserved VLAN ID 4,095, which is also the bit mask of the VLAN ID field.
 const RESERVED_VID: u16 = 0x0fff;
 
 impl fmt::Display for Vid {

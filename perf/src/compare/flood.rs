@@ -28,7 +28,7 @@ use crate::threads::join;
 /// The maximum throughput loss of the other containers while the flooding one has [`LIMITS`], in percent.
 const MAX_LOSS_PERCENT: f64 = 25.0;
 const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }\n";
-/// Samples per round with limits. On few cores, consecutive samples differ by up to half.
+/// The number of samples per round when the flooder is rate-limited. On few cores, consecutive samples differ by up to 50 %.
 const SAMPLES: usize = 49;
 /// The uncertainty of one round's median, in percentage points. Rounds are added while the median is not clearly below
 /// the bound.
@@ -154,7 +154,7 @@ fn resolve(
     }
 }
 
-/// 1,000 copies of a frame, each with up to three random bytes; the same ones in every run.
+/// Returns 1,000 copies of a frame, each with up to three bytes overwritten at random. The seed is fixed.
 fn corrupted(frame: &[u8]) -> Frames {
     let mut random = Random(67);
     let corrupt = |_| {

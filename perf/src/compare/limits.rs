@@ -32,7 +32,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     table.note("Payload of two TCP streams while both send. Limits also count headers.");
     for (kind, limits) in CASES {
         let testbed = context.testbed("limits")?;
-        // The configuration ends with the table of the server's port, so this key belongs to it.
+        // These keys are appended to the configuration, whose last table is the server's `[[port]]`, so they limit that port.
         let limit_keys = limits.map_or(String::new(), |[egress, ingress]| {
             format!(
                 "limits.egress.rate = \"{egress}Mbps\"\nlimits.ingress.rate = \"{ingress}Mbps\"\n"

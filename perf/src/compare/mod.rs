@@ -119,7 +119,7 @@ pub fn run_selection(
     }
     if options.selects(PIPELINE) {
         context.show_progress("in-memory pipeline");
-        // The benchmark pins its thread, so it gets a separate one.
+        // Run the pipeline benchmark on a separate thread, because it pins its thread to a core.
         let options = context.length.pipeline(context.cores[1]);
         let report = thread::scope(|scope| join(scope.spawn(|| pipeline::run(&options))))?;
         let Document { figures, notes, .. } = report.document([PIPELINE]);
@@ -188,7 +188,7 @@ fn missed_target(figure: &Figure) -> Option<String> {
 /// The name of the in-memory pipeline's table, which has no baseline.
 const PIPELINE: &str = "pipeline";
 
-/// The duration of a paired measurement. It is short, because the speed of a virtual machine changes within seconds.
+/// The duration of each alternating measurement with [`Selection::pairs`]. It is short, because a VM's speed changes within seconds.
 const PAIRED_DURATION: Duration = Duration::from_millis(50);
 
 /// How long idle CPU is measured. It begins right after the traffic, so it includes any polling that follows.
@@ -198,7 +198,7 @@ const IDLE_WINDOW: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug)]
 struct MeasurementBudget {
     repeats: usize,
-    /// The maximum number of attempts at an undisturbed repeat.
+    /// The maximum number of attempts to measure one repeat without a thread being descheduled.
     attempts: usize,
     /// The duration of one measurement.
     time: Duration,

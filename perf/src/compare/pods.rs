@@ -153,13 +153,13 @@ fn two_nodes(context: &Comparison<'_>) -> Result<Vec<Container>, Error> {
     Ok(nodes)
 }
 
-/// The address of the service whose backend is on this node.
+/// The ClusterIP of the Kubernetes service whose backend pod is on `node`.
 fn cluster_ip(node: usize) -> IpAddr {
     Ipv4Addr::new(10, 96, 0, if node == 0 { 10 } else { 11 }).into()
 }
 
-/// The chains of kube-proxy 1.34 that the packets of a ClusterIP pass. The services have all ports, because the
-/// servers choose theirs.
+/// The netfilter chains of kube-proxy 1.34 that packets to a ClusterIP traverse. The rules match all ports, because the test servers listen
+/// on ephemeral ones.
 fn kube_proxy_rules(backends: [IpAddr; 2]) -> String {
     let (range, [near, far]) = (POD_RANGE[0], [0, 1].map(cluster_ip));
     let services = backends.iter().enumerate().map(|(number, backend)| {

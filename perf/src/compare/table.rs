@@ -58,7 +58,8 @@ impl<'a> Table<'a> {
         figure.disturbed = figure.disturbed.take().or(disturbed);
     }
 
-    /// Sets a figure's target: a value for heddle's own figure, and heddle's ratio to it for a baseline's.
+    /// Sets a figure's target. For heddle's figure it is an absolute value; for a baseline's, the required ratio of heddle to that
+    /// baseline.
     pub(super) fn target(&mut self, workload: &str, quantity: &str, subject: &str, ratio: f64) {
         if let Some(figure) = self.figure(workload, quantity, subject) {
             figure.target = Some(ratio);

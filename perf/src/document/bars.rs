@@ -63,7 +63,7 @@ fn needs_chart(figures: &[&Figure]) -> bool {
     figures.len() > 1 || figures[0].better == Some(Better::Higher) || figures.iter().any(has_marker)
 }
 
-/// The values that must fit on the scale.
+/// The values of a figure that the chart's axis must cover.
 fn scale_values(figure: &Figure) -> impl Iterator<Item = f64> {
     let highest = figure.spread().filter(|_| figure.disturbed.is_none()).map(|spread| spread.high);
     let reference = figure.reference.as_ref().map(|reference| reference.value);
@@ -90,7 +90,7 @@ fn draw_bar(
     }
 }
 
-/// heddle's target in the figure's unit. A baseline's figure has it as a ratio.
+/// heddle's target value in the figure's unit. A baseline's figure stores the target as a ratio, which is converted here.
 fn target(figure: &Figure) -> Option<f64> {
     let target = figure.target?;
     if figure.key.subject == HEDDLE { Some(target) } else { Some(target * figure.spread()?.median) }

@@ -263,7 +263,7 @@ mod tests {
         assert_eq!(verdicts_for(&[11.1, 12.0, 11.5, 11.2, 11.3]), [Verdict::Better]);
         assert_eq!(verdicts_for(&[11.0, 12.0, 11.5, 11.2, 11.3]), []);
         assert_eq!(verdicts_for(&[9.0, 9.9, 9.5, 9.6, 9.7]), [Verdict::Worse]);
-        // Two values are disjoint from five by chance in 1 of 10 cases.
+        // Two repeats are too few: they lie entirely above or below five others by chance in about 1 of 10 cases.
         assert_eq!(verdicts_for(&[1.0, 2.0]), []);
     }
 

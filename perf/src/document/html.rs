@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(page.matches("class=\"fill\"").count(), 4);
         assert_eq!(page.matches("<svg").count(), 1);
         assert_eq!(page.matches("<polyline").count(), 2);
-        // heddle's last point was disturbed.
+        // One point is not drawn, because heddle's last measurement is marked as disturbed.
         assert_eq!(page.matches("<circle").count(), 7);
         assert!(page.contains("IPVS") && page.contains("no module ip_vs"));
     }

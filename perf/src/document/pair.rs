@@ -92,7 +92,7 @@ impl<'a> Pair<'a> {
         targets.collect::<Vec<_>>().join(", ")
     }
 
-    /// The CPU cost of both subjects.
+    /// The table cell with the CPU cost of heddle and of the baseline.
     fn cpu(self) -> String {
         let cost = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
         let (heddle, peer) = (cost(self.heddle), cost(self.peer));
@@ -119,7 +119,7 @@ impl<'a> Pair<'a> {
         figures.into_iter().filter(Option::is_some).map(describe).collect::<Vec<_>>().join(" / ")
     }
 
-    /// The disturbances of both figures.
+    /// The table cell that explains why either measurement is unreliable, if one is.
     fn note(self) -> String {
         let notes = [self.heddle, self.peer].into_iter().flatten().filter_map(|figure| {
             figure.disturbed.as_ref().map(|reason| format!("{}: {reason}", figure.key.subject))
@@ -154,7 +154,7 @@ fn bound_symbol(better: Option<Better>) -> &'static str {
 }
 
 impl Figure {
-    /// The quantity with its unit, unless its name has that already.
+    /// The name of the measured quantity, followed by its unit unless the name already includes it.
     pub(super) fn caption(&self) -> String {
         let (quantity, unit) = (&self.key.quantity, &self.unit);
         if quantity.contains(unit) { quantity.clone() } else { format!("{quantity}, {unit}") }
@@ -169,7 +169,7 @@ impl Figure {
     }
 }
 
-/// One line, which includes the subject if that is a baseline.
+/// Formats the key on one line. The system under test is included only if it is a baseline.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}, {}", self.table, self.workload_label(), self.quantity)?;
@@ -178,7 +178,7 @@ impl fmt::Display for Key {
 }
 
 impl Key {
-    /// The workload, with the position on its curve.
+    /// The workload's name, followed by the figure's position on the horizontal axis if it is a point of a curve.
     pub(super) fn workload_label(&self) -> String {
         match &self.at {
             None => self.workload.clone(),

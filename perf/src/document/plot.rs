@@ -98,8 +98,7 @@ impl Plot<'_> {
         }
     }
 
-    /// The unscaled axis coordinate of a position. Percentiles are spaced by their nines, so that 99 is as far
-    /// from 90 as 99.9 is from 99.
+    /// The unscaled axis coordinate of a position. Percentiles use a logarithmic tail scale, so that 90, 99 and 99.9 are evenly spaced.
     fn axis_coordinate(&self, position: f64) -> f64 {
         const MAX_PERCENTILE: f64 = 99.9999;
         if self.axis == PERCENTILE {

@@ -11,7 +11,7 @@ use super::text::is_shown;
 use super::{Better, Document, Pair};
 use crate::spread::{Spread, median_interval};
 
-/// The chart has its own background, because a page's theme need not be the system's.
+/// The chart's CSS. It sets a background, because the embedding page's colour theme may differ from the system's.
 const STYLE: &str = include_str!("ratios.css");
 
 const LEGEND: &str = "heddle's speed over the baseline's: median and 95 % confidence interval \
@@ -21,7 +21,7 @@ const LEGEND: &str = "heddle's speed over the baseline's: median and 95 % confid
 const MARGIN: f64 = 18.0;
 const ROW_HEIGHT: f64 = 24.0;
 const PANEL_WIDTH: f64 = 220.0;
-/// The right part of a panel, which has the medians as text.
+/// The width of the column at the right of each panel that shows the medians as text.
 const VALUE_WIDTH: f64 = 62.0;
 /// An upper estimate of a character's mean width.
 const CHARACTER_WIDTH: f64 = 7.0;
@@ -34,7 +34,7 @@ const MIN_RANGE: [f64; 2] = [0.5, 2.0];
 struct RatioPoint {
     panel: String,
     row: String,
-    /// The median, and the ends of the interval.
+    /// The median ratio, and the bounds of its confidence interval.
     ratio: Spread,
 }
 
@@ -81,7 +81,7 @@ impl Document {
 }
 
 impl RatioPoint {
-    /// `None` unless the pair has a positive ratio, which a logarithmic axis needs.
+    /// Builds the point for heddle's ratio to a baseline; `None` unless the ratio is positive, as the logarithmic axis requires.
     fn of(pair: Pair<'_>) -> Option<Self> {
         let (heddle, baseline, mut ratios) = (pair.heddle?, pair.peer?, pair.ratios()?);
         if heddle.better? == Better::Lower {
@@ -108,7 +108,7 @@ impl Grid<'_> {
         merge_in_order(self.points.iter().map(|mark| &*mark.row))
     }
 
-    /// Where the first panel begins.
+    /// The x coordinate of the first panel, which leaves room for the longest row label.
     fn left_margin(&self) -> f64 {
         let longest = self.points.iter().map(|mark| mark.row.chars().count()).max();
         2.0 * MARGIN + longest.unwrap_or_default() as f64 * CHARACTER_WIDTH
@@ -172,7 +172,8 @@ impl Grid<'_> {
     }
 }
 
-/// The distinct names, each inserted after its predecessor in the input. A row that the first panel lacks thus keeps its position.
+/// Removes duplicate names. Each new name is inserted after its predecessor in the input, so a row missing from the first panel stays in
+/// order.
 fn merge_in_order<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let (mut merged, mut next) = (Vec::new(), 0);
     for name in names {
@@ -210,7 +211,7 @@ mod tests {
     #[test]
     fn chart_has_a_point_per_shown_ratio_and_escapes_text() {
         let svg = document().ratio_chart().unwrap();
-        // Two baselines of the throughput, and p50 and p99 of the latency.
+        // Expect four points: throughput against two baselines, and the p50 and p99 latency.
         assert_eq!(svg.matches("<circle").count(), 4, "{svg}");
         assert!(svg.contains("&lt;b&gt;OVS") && !svg.contains("NaN"), "{svg}");
         assert!(svg.contains("left out: 1<"), "{svg}");

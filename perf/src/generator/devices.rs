@@ -59,7 +59,7 @@ pub enum DeviceError {
     Claim(#[from] ClaimError),
 }
 
-/// How long a queue may stay bound to an earlier socket.
+/// How long to retry binding an AF_XDP socket while the device queue is still bound to a closed one.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Holds the receiving device and the UMEM while the tester runs.

@@ -72,7 +72,7 @@ const SOURCE_PORTS: (u16, u32) = (1024, 64_512);
 /// The addresses and source port of one packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FlowAddresses {
-    /// Source and destination.
+    /// The source and destination MAC addresses.
     pub(super) macs: [MacAddr; 2],
     /// The offsets of the source and destination from the first address of their ranges.
     pub(super) hosts: [u32; 2],
@@ -80,8 +80,8 @@ pub(super) struct FlowAddresses {
 }
 
 impl Flows {
-    /// The addresses of a flow in its `connection`-th connection. Flows of one source have distinct ports,
-    /// until the ports run out.
+    /// The addresses and source port of `flow` for its connection number `connection`. Flows from one source host get distinct ports, until
+    /// the ports run out.
     #[inline(always)]
     pub(super) fn addresses_of(&self, flow: u32, connection: u32) -> FlowAddresses {
         let (source, index_in_source) = (flow % self.sources.count, flow / self.sources.count);
@@ -109,7 +109,7 @@ pub(super) struct Samples {
 const MIN_SAMPLES: usize = 1 << 16;
 
 impl Samples {
-    /// Samples of `count` flows. Each flow occurs about eight times per cycle, or less often above two million
+    /// Precomputes the order in which `count` flows send. Each flow occurs about eight times per cycle, or less often above two million
     /// flows.
     pub(super) fn of_flows(count: u32, order: Order, random: &mut Random) -> Self {
         let length = (8 * count as usize).clamp(MIN_SAMPLES, 1 << 24);
@@ -124,7 +124,7 @@ impl Samples {
         Self { values, next: 0 }
     }
 
-    /// Samples of indices with these weights, which must not all be zero.
+    /// Precomputes random indices, drawn in proportion to `weights`, which must not all be zero.
     pub(super) fn weighted(weights: impl Iterator<Item = f64>, random: &mut Random) -> Self {
         Self { values: weighted(weights, MIN_SAMPLES, random), next: 0 }
     }

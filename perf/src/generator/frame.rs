@@ -205,7 +205,7 @@ impl Tunnel {
 #[inline(always)]
 pub(super) fn finish_outer(tunnel: &Tunnel, frame: &mut [u8], l2: usize, flow: u32) {
     let l4 = l2 - vxlan::HEADER_LEN - udp::HEADER_LEN;
-    // The range that RFC 7348, 5 recommends.
+    // Use a source port from 49152 to 65535, as RFC 7348, section 5 recommends.
     at::<udp::Header>(frame, l4).source_port = (0xc000 | low_half(flow) & 0x3fff).into();
     let [IpAddr::V6(from), IpAddr::V6(to)] = tunnel.addresses else { return };
     let length = u32::try_from(frame.len() - l4).unwrap_or(0);
@@ -215,7 +215,7 @@ pub(super) fn finish_outer(tunnel: &Tunnel, frame: &mut [u8], l2: usize, flow: u
     at::<udp::Header>(frame, l4).checksum = sum.udp_checksum();
 }
 
-/// Both addresses of an IP header without options.
+/// The bytes of the source and destination addresses in an IPv4 or IPv6 header without options.
 #[inline(always)]
 pub(super) fn addresses(header: &[u8]) -> &[u8] {
     let start = if header.len() == ipv4::HEADER_LEN { 12 } else { 8 };

@@ -83,7 +83,7 @@ fn command(path: &Path, line: &str) -> Result<(), KernelError> {
     })
 }
 
-/// The commands for the device's file.
+/// The pktgen commands that configure the stream, to be written to the device's file under `/proc`.
 fn commands(
     spec: &StreamSpec,
     rate: Option<f64>,
@@ -150,7 +150,7 @@ mod tests {
         spec
     }
 
-    /// The fake files only record the commands and their order.
+    /// The files that stand in for pktgen's `/proc` interface only record the commands and their order.
     #[test]
     fn stream_is_translated_to_pktgen_commands() {
         let root = tempfile::tempdir().unwrap();

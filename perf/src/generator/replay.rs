@@ -30,7 +30,7 @@ pub enum BadCapture {
     Empty,
 }
 
-/// The frames of a capture, each at its own time.
+/// A packet capture loaded into memory, whose frames are sent with their original timing.
 #[derive(Debug)]
 pub struct Replay {
     bytes: Vec<u8>,

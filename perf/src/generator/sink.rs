@@ -45,7 +45,7 @@ pub struct Sink {
 struct ReplayWindow {
     /// One more than the highest sequence number received.
     next: u32,
-    /// A bitmap of the 64 sequence numbers below `next`. The lowest bit is the highest number.
+    /// A bitmap of which of the 64 sequence numbers below `next` have been received. Bit 0 stands for `next - 1`.
     bitmap: u64,
 }
 

@@ -36,8 +36,7 @@ pub struct Stamp {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Instant(pub u64);
 
-/// The base-2 logarithm of the cycles per unit of [`Stamp::time`]: about 12 ns, so the field wraps after a
-/// minute.
+/// [`Stamp::time`] counts TSC cycles shifted right by this many bits. One unit is about 12 ns, so the field wraps after a minute.
 const TIME_SHIFT: u32 = 5;
 
 impl Instant {

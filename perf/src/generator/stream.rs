@@ -227,8 +227,8 @@ impl Stream {
         &self.templates[size as usize]
     }
 
-    /// The index of a packet's connection in its flow, and the packet's index in that connection. An endless
-    /// connection starts after its SYN.
+    /// Splits a flow's sequence number into the index of its TCP connection and the packet's index within that connection. A flow with one
+    /// endless connection skips the SYN.
     #[inline(always)]
     fn connection(&self, sequence: u32) -> (u32, u32) {
         match self.spec.flows.connection {

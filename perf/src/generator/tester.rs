@@ -102,7 +102,7 @@ pub struct Tester {
 }
 
 impl Source {
-    /// The next packet, if it is due and a buffer is free: one frame, or a GSO packet of `count`.
+    /// Builds the next packet, if it is due and a buffer is free: a single frame, or a GSO packet of `count` frames.
     #[inline(always)]
     fn next(
         &mut self,
@@ -239,7 +239,7 @@ impl Tester {
         let conditions = meter.stop(longest_gap);
         self.drain(sent);
         let (arrivals, latencies) = (self.sink.arrivals(), self.sink.latencies().clone());
-        // A capture can end before the plan does.
+        // A replayed capture can end before the planned number of frames; the remainder does not count as scheduled.
         let intended = if self.source.is_over() { intended } else { intended.max(plan.planned()) };
         Run { intended, sent, seconds, missed: 0, arrivals, latencies, conditions }
     }

@@ -101,7 +101,7 @@ mod tests {
         Bench::in_memory(0, Source::Stream(Box::new(Stream::new(spec, 67).unwrap()))).unwrap()
     }
 
-    /// The run's time is over before its first frame is built, as if the tester had been descheduled.
+    /// The run's duration expires before its first frame is built, which simulates a descheduled generator thread.
     #[test]
     fn late_frames_are_sent_at_the_end_of_a_run_unless_they_exceed_a_batch() {
         let mut bench = bench();

@@ -12,7 +12,7 @@ use super::host::{Container, Lab};
 pub(super) const BRIDGE: &str = "br0";
 /// The second bridge, which holds the isolated members during a partition.
 const PARTITION_BRIDGE: &str = "br1";
-/// The settings of `br_netfilter`.
+/// The sysctl directory of the kernel module `br_netfilter`.
 const NETFILTER_SYSCTLS: &str = "/proc/sys/net/bridge";
 
 /// A container to attach to the bridge.

@@ -22,10 +22,10 @@ pub(super) const FAMILY_NAMES: [&str; 2] = ["v4", "v6"];
 const INTEGRITY_CHECK_BYTES: u64 = 48 << 20;
 /// Extra bytes, so that no stream ends on a page boundary.
 const UNALIGNED_BYTES: u64 = 67;
-/// The factor by which a quick lab shortens its transfers.
+/// The factor by which transfers are shortened in quick mode.
 const QUICK_DIVISOR: u32 = 4;
 const PINGS: u16 = 5;
-/// How long no request may fail after a change. Longer than the client timeout.
+/// How long requests must succeed without a failure before a change counts as settled. It exceeds the HTTP clients' timeout.
 pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 
 /// The report rows of a scenario's completed checks, and the progress spinner.

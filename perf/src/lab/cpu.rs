@@ -101,7 +101,7 @@ impl CpuTimes {
         let [user, nice, system, _idle, _iowait, irq, softirq, steal, ..] = fields[..] else {
             return Self::default();
         };
-        // Guests are counted in user already.
+        // The kernel already includes guest time in `user`, so it is not added.
         let busy = user + nice + system + irq + softirq;
         Self { busy: procfs::ticks(busy), stolen: procfs::ticks(steal) }
     }

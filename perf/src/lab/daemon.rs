@@ -57,14 +57,14 @@ impl Daemon {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Fails with the program's last line if it has exited.
+    /// Fails if the program has exited. The error contains the last line of its output.
     pub(crate) fn check(&mut self) -> Result<(), Error> {
         let Ok(Some(status)) = self.child.try_wait() else { return Ok(()) };
         let message = format!("{status}: {}", self.output().lines().last().unwrap_or_default());
         Err(Error::Command { command: self.program.clone(), said: message })
     }
 
-    /// Waits until the daemon has created a file. If it exits first, the error has its last line.
+    /// Waits until the program has created the file `path`. If it exits first, the error contains the last line of its output.
     pub(crate) fn wait_for(&mut self, path: &Path) -> Result<(), Error> {
         let started = Instant::now();
         while !path.exists() {

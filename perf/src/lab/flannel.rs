@@ -8,7 +8,7 @@ use super::underlay::Underlay;
 /// The addresses of all pods.
 pub const POD_RANGE: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
 
-/// The shell commands that prepare a node, counted from zero, whose address is on `device`.
+/// The shell commands that set up the pod network on the node with index `node`, whose underlay address is on `device`.
 pub fn commands(node: usize, device: &str) -> String {
     let (peer, [range, range6]) = (Underlay::default().address(1 - node), POD_RANGE);
     let (own, other) = (node + 1, 2 - node);
@@ -26,7 +26,7 @@ pub fn commands(node: usize, device: &str) -> String {
     )
 }
 
-/// The configuration of a node's CNI plug-in, for the first `families` of IPv4 and IPv6.
+/// The configuration of the CNI `bridge` plug-in on a node. `families` is 1 for IPv4 only, and 2 for dual stack.
 pub fn bridge_plugin(node: usize, families: usize) -> Value {
     let subnets = [format!("10.244.{}.0/24", node + 1), format!("fd00:10:244:{}::/64", node + 1)];
     let ranges = subnets.map(|subnet| json!([{ "subnet": subnet }]));

@@ -179,7 +179,7 @@ impl Container {
         self.with_device(device, |netlink, index| netlink.add_default_route(gateway, index))
     }
 
-    /// Runs a program in the container, once for each part of `lines` between "; ". Spaces separate the arguments.
+    /// Runs `program` in the container once for each argument list in `lines`. Lists are separated by "; ", and arguments by spaces.
     pub(crate) fn run(&self, program: &str, lines: &str) -> Result<(), Error> {
         let run = |line: &str| process::run(Command::new(program).args(line.split(' ')));
         self.netns.run(|| lines.split("; ").try_for_each(run))?
@@ -329,7 +329,7 @@ mod tests {
         let orphan_identity = Identity::of(orphan.id()).unwrap();
         let record = directory.join(format!("{}.pid", orphan.id()));
         fs::write(record, orphan_identity.start.to_string()).unwrap();
-        // Only now does the owner exit, so concurrent clean-ups by other tests have left these resources alone.
+        // Kill the owning process only now, so that clean-ups by concurrent tests cannot have removed its resources earlier.
         child.kill().unwrap();
         child.wait().unwrap();
 

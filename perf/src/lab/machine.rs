@@ -12,8 +12,8 @@ use super::{Error, process};
 /// The time allowed for a command, and for a daemon to start or stop.
 pub const TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Mounts the host's directories and is its init process. When its input is closed, all processes of the host
-/// are killed. Arguments: the host name, heddle's binary, the directory that is its disk.
+/// The shell script that mounts the simulated host's directories and acts as its init process. Closing its standard input kills all of the
+/// host's processes. Arguments: the host name, heddle's binary, and the directory that serves as the host's disk.
 const BOOT: &str = r#"
     set -e
     echo "$1" > /proc/sys/kernel/hostname
@@ -95,7 +95,7 @@ impl Machine {
         }
     }
 
-    /// The command that runs a shell command line.
+    /// Builds a command that runs the shell command `line` inside this machine's namespaces.
     pub fn command(&self, line: &str) -> Command {
         let pid = self.init.id();
         let mut command = Command::new("nsenter");
@@ -126,11 +126,11 @@ impl Machine {
 
     /// Starts Docker Engine with its default firewall, and does not wait.
     pub fn spawn_docker(&self) -> Result<(), Error> {
-        // A swarm prefers a card's address to those of virtual devices, but `eth0` is a veth here.
+        // Name the advertised interface: by default a swarm prefers physical NICs to virtual devices, but `eth0` is a veth here.
         self.spawn("dockerd", "dockerd --storage-driver=vfs --swarm-default-advertise-addr=eth0")
     }
 
-    /// Gives the engine the image `web`, unless it has it.
+    /// Imports the test image `web` into Docker Engine, unless it is already present.
     pub fn import_image(&self) -> Result<(), Error> {
         self.run(&format!("docker image inspect web || {{ {IMAGE} }}")).map(drop)
     }

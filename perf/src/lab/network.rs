@@ -44,7 +44,7 @@ impl Network {
     /// A container's addresses with their prefix lengths.
     pub(crate) fn addresses(&self, member: u8) -> [IpNet; 2] {
         let [ipv4, ipv6] = self.member_ips(member);
-        // Both lengths are in range.
+        // The prefix lengths 24 and 64 are valid, so `new_assert` cannot panic.
         [(ipv4, 24), (ipv6, 64)].map(|(address, length)| IpNet::new_assert(address, length))
     }
 

@@ -188,11 +188,11 @@ impl Topology {
     pub fn relocate(&mut self, lab: &Lab, member: usize, host: usize) -> Result<(), Error> {
         let old = &self.containers[member];
         let name = old.name().to_owned();
-        // The old namespace lives while heddle holds its device, and its kernel would still reply.
+        // Set the device down: the old namespace exists as long as heddle holds its device, and would still answer packets.
         old.with_device(DEVICE, |netlink, index| netlink.set_down(index))?;
         Netns::remove(old.netns_name())?;
-        // All hosts of a lab see the same namespaces. Under the old name, the previous host could
-        // create its device in the new one before it reloads, and the next host would have to wait.
+        // Give the new namespace a different name, because all lab hosts see the same namespaces. Otherwise the previous host could create
+        // its device there before it reloads, and the new host would have to wait.
         let netns = format!("{name}-on-{}", self.plan.host_name(host));
         self.containers[member] = lab.container_in(&name, &netns)?;
         let mut plan = self.plan.clone();

@@ -64,7 +64,7 @@ impl PluginProxy {
         thread::spawn(move || {
             for engine in listener.incoming() {
                 let (state, plugin) = (Arc::clone(&state), UnixStream::connect(&plugin));
-                // Either side may have exited.
+                // Errors are ignored, because Docker Engine or the plug-in may have exited.
                 thread::spawn(move || relay(engine?, plugin?, &state));
             }
         });

@@ -47,7 +47,7 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
     ];
     for step in steps {
         let rows = step(&scenario);
-        // The exit of heddle explains any error of the step.
+        // Check first whether heddle has exited, since that would be the root cause of any error in the step.
         scenario.switch.check()?;
         scenario.checks.record(rows?, [&mut scenario.switch])?;
     }

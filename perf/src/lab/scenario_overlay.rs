@@ -100,7 +100,7 @@ impl OverlayScenario<'_> {
 
     /// Checks interoperation between a heddle host and a kernel VXLAN host.
     fn interoperate(&mut self) -> Result<(), Error> {
-        // The kernel activates an IPv6 address in a work queue, and a lost solicitation is repeated after a second.
+        // Wait for connectivity first: the kernel activates IPv6 addresses asynchronously, and retries a lost solicitation only after 1 s.
         for family in Family::BOTH {
             let Pair { client, address, .. } = self.topology.pair(0, 1, family);
             ping::until_answered(client, address, FIRST_REPLY_TIMEOUT, &self.checks.cancel)?;

@@ -27,13 +27,13 @@ const NETWORKS: [Network; 4] = [
     Network { name: "tap-to-veth", number: 4, kinds: [Tap, VethByPacketSockets] },
 ];
 
-/// The network that is measured in both families.
+/// The only network whose throughput is measured over both IPv4 and IPv6.
 const DUAL_STACK_NETWORK: &str = "af-packet";
 
 /// The device by which the same containers are attached to the Linux bridge.
 const BRIDGE_DEVICE: &str = "eth1";
 
-/// The addresses on the Linux bridge.
+/// The network that provides the containers' addresses on the baseline Linux bridge.
 const BRIDGE: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 
 /// Builds the scenario and runs its checks.

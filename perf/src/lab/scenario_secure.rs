@@ -71,7 +71,7 @@ impl SecureScenario<'_> {
     fn keys(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         let cipher = loop {
-            // One host can send before the other can reply.
+            // Require keys on both hosts, because one host may have its outbound SA before the other can reply.
             match self.cipher_in_use(0)?.and(self.cipher_in_use(1)?) {
                 Some(cipher) => break Some(cipher),
                 None if started.elapsed() > STEP_TIMEOUT => break None,

@@ -24,7 +24,7 @@ const BACKENDS: [usize; 4] = [1, 2, 3, 4];
 const HOSTS: [usize; 3] = [0, 1, 2];
 const OUTSIDE_HOST: usize = 3;
 
-/// The service's addresses, its port, and the one that is published.
+/// The service's IPv4 and IPv6 virtual IPs, its port, and its published host port.
 const VIPS: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(10, 200, 1, 200), Ipv6Addr::new(0xfd00, 0x200, 1, 0, 0, 0, 0, 0x200));
 const SERVICE_PORT: u16 = 80;
@@ -34,7 +34,7 @@ const PUBLISHED_PORT: u16 = 8080;
 const CONCURRENT_CLIENTS: usize = 2;
 /// The minimum number of requests in a reachability check.
 const MIN_REQUESTS: u64 = 257;
-/// Time allowed for these requests. The check does not judge their rate.
+/// The time allowed for the [`MIN_REQUESTS`] requests of a reachability check. It is generous, because the rate is not checked.
 const REACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long clients run before a change, and between a backend's failure and its new state.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
@@ -241,7 +241,7 @@ impl ServicesScenario {
         self.change("a backend is drained", 0, 0, |services| services.set_state(0, "draining"))?;
         self.change("the drained backend is reactivated", 1, 0, |services| {
             services.set_state(0, "active")?;
-            // The check waits until a backend stops receiving requests, so it also needs a backend that is draining.
+            // Also drain another backend, because `change` waits until the given backend stops receiving requests.
             services.set_state(1, "draining")
         })?;
         self.set_state(1, "active")

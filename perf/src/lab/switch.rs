@@ -58,7 +58,7 @@ impl Switch {
         let mut command = Command::new(heddle);
         command.arg("run").arg("--config").arg(&config).env("NOTIFY_SOCKET", &socket);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
-        // A separate process group keeps Ctrl-C from heddle, so that the lab stops it in order.
+        // A separate process group keeps Ctrl-C's SIGINT from reaching heddle, so that the lab can shut it down cleanly.
         command.process_group(0);
         // A child inherits the network namespace of the spawning thread.
         let child = host.netns().run(|| command.spawn())?;
@@ -141,7 +141,7 @@ impl Switch {
         if status.success() { Ok(()) } else { Err(self.exit_error(status)) }
     }
 
-    /// The last lines of its log.
+    /// The last lines of heddle's log.
     pub fn log_tail(&self) -> String {
         let text = fs::read(&self.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);

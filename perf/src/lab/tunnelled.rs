@@ -11,7 +11,7 @@ const IPV6: [u8; 2] = [0x86, 0xdd];
 const ARP: [u8; 2] = [0x08, 0x06];
 const UDP: u8 = 17;
 const ICMPV6: u8 = 58;
-/// RFC 4861, 4.3.
+/// The ICMPv6 type of a neighbour solicitation (RFC 4861, 4.3).
 const NEIGHBOR_SOLICITATION: u8 = 135;
 
 /// The inner frame of a VXLAN packet.

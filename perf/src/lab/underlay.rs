@@ -100,7 +100,7 @@ impl Underlay {
     /// An address on a host's link. Without routers, all hosts share one link.
     fn on_link(&self, host: usize, number: u8) -> IpNet {
         let host = u8::try_from(host).unwrap_or(u8::MAX);
-        // All lengths are in range.
+        // All prefix lengths below are valid for their address family.
         match (self.family, self.routed) {
             (Family::V4, false) => IpNet::new_assert([192, 0, 2, number + host].into(), 24),
             (Family::V4, true) => IpNet::new_assert([192, 0, 2, 64 * host + number].into(), 26),
@@ -181,7 +181,7 @@ impl Fabric {
         } else {
             Some(underlay.add_bridge(lab, name, hosts, DEVICE, host_address)?)
         };
-        // A running device does not prove that the bridges and routers forward.
+        // Check reachability, because a device with carrier does not prove that the bridges and routers forward.
         for (number, host) in hosts.iter().enumerate() {
             for peer in (0..hosts.len()).filter(|&peer| peer != number) {
                 host.reach(underlay.address(peer), netlink::TIMEOUT, lab.cancel())?;

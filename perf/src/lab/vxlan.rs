@@ -11,10 +11,10 @@ use super::overlay::{Topology, VNI, WEB, member_number};
 /// The VXLAN device.
 pub const DEVICE: &str = "vxlan0";
 
-/// Key and salt, which protect nothing: everything stays on this machine.
+/// The AES-GCM key and salt for kernel ESP. They need not be secret, because the traffic stays on this machine.
 const ESP_KEY: &str = "0x000102030405060708090a0b0c0d0e0f10111213";
 
-/// The inner MTU for all subjects. ESP in UDP over IPv4 takes 42 bytes more than VXLAN.
+/// The inner MTU of all systems under test. ESP in UDP over IPv4 takes 42 bytes more than VXLAN.
 const ESP_MTU: u32 = 1408;
 
 /// Creates the bridge and the VXLAN device of a topology's host, and attaches its containers.

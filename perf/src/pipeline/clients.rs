@@ -24,7 +24,7 @@ pub(super) const IDLE_PORTS: [u16; 3] = [80, 5432, 6379];
 /// Connections per client address. Their ports differ in the bits that the table hashes.
 const CONNECTIONS_PER_CLIENT: u32 = 1 << 14;
 
-/// The client's address and port of a connection.
+/// The client address and source port of the connection with this index.
 #[inline]
 pub(crate) fn client(connection: u32) -> (Ipv4Addr, u16) {
     let port = u16::try_from(CONNECTIONS_PER_CLIENT + connection % CONNECTIONS_PER_CLIENT)

@@ -9,7 +9,7 @@ use super::clients::{IDLE_PORTS, TARGET, VIP};
 use super::overlay::{self, LOCAL_VTEP, TUNNEL, VNI};
 use super::workload::{Frames, GATEWAY, Network, VIDS, Variant, Workload, ipv4, ipv6, mac};
 
-/// The first endpoint index that no frame uses. The addresses of these endpoints are in the subnets too.
+/// The first index of the idle endpoints, which send and receive no frames. Their addresses are also within the network's subnets.
 const FIRST_IDLE: u32 = 1 << 23;
 
 /// Generates the text of a workload's configuration file.
@@ -79,7 +79,7 @@ fn trunk_or_service(network: Network) -> String {
     }
 }
 
-/// An idle endpoint with an ACL. A broadcast workload has neither that nor a host port, which would get copies.
+/// The TOML for an idle endpoint with an ACL. Broadcast workloads omit it and the host port, because both would receive flooded copies.
 fn idle_acl_endpoint(frames: Frames) -> String {
     if frames == Frames::Broadcast {
         return "[outside]\nmasquerade = false\n".to_owned();

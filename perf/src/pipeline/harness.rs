@@ -201,7 +201,7 @@ impl Harness {
         self.settle();
     }
 
-    /// Processes batches outside of what callgrind counts.
+    /// Processes warm-up batches, which callgrind does not count.
     pub fn warm_up(&mut self, batches: usize, size: usize) {
         for _ in 0..batches {
             let port = self.load(size);
@@ -225,7 +225,7 @@ impl Harness {
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         for (number, port) in (0..).zip(&self.counters) {
-            // The underlay's port also counts a tunnel's packets.
+            // Skip tunnel ports, whose packets are also counted on the underlay port.
             if self.network.through(PortId(number)).is_none() {
                 totals.received += port.rx_packets.read();
                 totals.sent += port.tx_packets.read();

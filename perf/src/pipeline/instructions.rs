@@ -161,7 +161,7 @@ fn control_callgrind(commands: &[&str]) -> Result<(), Error> {
         return Ok(());
     }
     let mut vgdb = Command::new("vgdb");
-    // Without ptrace, which a child may not use on its parent, valgrind reads commands only while this process runs.
+    // Disable ptrace, which a child may not use on its parent. valgrind then reads commands only while this process is running.
     vgdb.args([&format!("--pid={}", process::id()), "--max-invoke-ms=0"]).stderr(Stdio::null());
     vgdb.args(commands.iter().flat_map(|command| ["-c", command]));
     let result = vgdb.spawn().and_then(|mut child| {
@@ -187,7 +187,7 @@ fn process_packets(harness: &mut Harness, workload: &Workload) -> u64 {
     allocations
 }
 
-/// The allocations of a second pass, after the first has grown all arrays.
+/// Counts the memory allocations in a second pass over the workload, after a first pass has grown all buffers to their final size.
 fn allocations(workload: &'static Workload) -> Result<u64, Error> {
     if !alloc::is_counting() {
         return Err(Error::NotCounting);
@@ -202,7 +202,7 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
 const MONITOR_VARIABLE: &str = "HEDDLE_CALLGRIND_MONITOR";
 
 const BATCH: usize = 256;
-/// Enough batches for the flow cache to fill, or to suspend itself.
+/// The number of warm-up batches: enough for the flow cache to fill, or to disable itself.
 const WARM_UP_BATCHES: usize = 96;
 
 fn packets(workload: &Workload) -> usize {

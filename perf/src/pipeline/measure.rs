@@ -141,7 +141,7 @@ struct BatchTimer<'a> {
     harness: &'a mut Harness,
     batch: usize,
     packets: usize,
-    /// The cycles that two consecutive counter reads take.
+    /// The cycles that two consecutive reads of the time-stamp counter take.
     timer_overhead: u64,
     allocations: u64,
 }
@@ -175,7 +175,7 @@ impl BatchTimer<'_> {
     }
 }
 
-/// The median cycles between two consecutive counter reads.
+/// The median cycles between two consecutive reads of the time-stamp counter.
 fn timer_overhead() -> u64 {
     let mut samples = [0; 257].map(|_| {
         let begin = tsc();

@@ -37,7 +37,7 @@ struct Run {
 
 const WORKLOADS: [&str; 3] = ["bridge-learned-1k", "esp-out-64", "esp-in-64"];
 const BATCH: usize = 256;
-/// Lengthens a run, so that a slightly late start of one worker is negligible.
+/// The multiplier for the packet count of a run. A longer run makes a slightly late start of one worker negligible.
 const PACKETS_FACTOR: usize = 16;
 
 impl Scaling {

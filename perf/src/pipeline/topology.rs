@@ -10,7 +10,7 @@ use pipelines::tables::{Role, Tables};
 use super::workload::{GATEWAY, GATEWAY_MAC, Network, SEEDS, SEGMENT, Workload, mac};
 use super::{Error, configuration, overlay};
 
-/// Compiles the text of a configuration file, with a hash seed. Its underlay takes jumbo frames.
+/// A function that compiles a configuration file's text and a hash seed into forwarding tables. It assumes an underlay with jumbo frames.
 pub type Compiler = fn(&str, u64) -> io::Result<Tables>;
 
 static COMPILER: OnceLock<Compiler> = OnceLock::new();

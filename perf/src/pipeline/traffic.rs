@@ -15,7 +15,7 @@ use crate::headers::{at, over_ethernet, over_ipv4, over_ipv6, over_udp};
 /// Bytes of a frame, FCS not included.
 pub const FRAME_LEN: usize = 64;
 
-/// The length of a long frame.
+/// The frame length of the `Frames::Long` workloads, in bytes.
 const LONG_LEN: usize = 1_434;
 
 /// The number of segments in a GSO packet, and the payload bytes of each.
@@ -24,7 +24,7 @@ const SEGMENT_BYTES: u16 = 1448;
 
 const L3: usize = ethernet::HEADER_LEN;
 const L4: usize = L3 + ipv4::HEADER_LEN;
-/// [`L4`] in the type of [`Offload::csum_start`].
+/// The offset of the transport header, [`L4`], as the `u16` that [`Offload::csum_start`] needs.
 const CSUM_START: u16 = 34;
 const _: () = assert!(CSUM_START as usize == L4);
 
@@ -46,7 +46,7 @@ impl Traffic {
     pub fn new(workload: &Workload, seed: u64) -> Self {
         let (mut template, variant) = (template(workload.frames), workload.variant());
         if variant == Variant::Veths && workload.frames == Frames::Tcp {
-            // A veth does not pad.
+            // Remove the padding, because a veth does not pad frames to the Ethernet minimum.
             template.truncate(L4 + tcp::HEADER_LEN);
         }
         Self {

@@ -142,9 +142,9 @@ impl Search {
 
     /// The load of the goal's next trial; `None` if the goal is finished or unreachable.
     ///
-    /// The load is `start` until that is a bound. The search then moves towards the other bound in doubling
-    /// steps, but never past the midpoint of the bounds. A distant bound from another goal's trials thus costs
-    /// no more than a missing one. Midpoints and steps are logarithmic.
+    /// Trials run at `start` until that load is classified as a lower or upper bound. The search then moves towards the opposite bound in
+    /// doubling steps, but never past the midpoint of the bounds, so a distant bound found for another goal costs no extra trials.
+    /// Midpoints and steps are logarithmic.
     fn next_load(&self, goal: &Goal, start: f64, bounds: Bounds) -> Option<f64> {
         let step = 1.0 - STEP_FACTOR * goal.width;
         match (bounds.lower, bounds.upper) {

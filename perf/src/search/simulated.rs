@@ -62,7 +62,7 @@ impl Device for SimulatedDevice {
     }
 }
 
-/// Rounded up, so that any loss shows, however short the trial.
+/// Rounds a packet count up, so that any loss is visible even in a short trial.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "loads are in range")]
 fn round_up(packets: f64) -> u64 {
     packets.ceil() as u64

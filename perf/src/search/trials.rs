@@ -6,7 +6,7 @@ use super::{Goal, Throughput};
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct TrialResult {
-    /// In packets per second.
+    /// The offered load, in packets per second.
     pub load: f64,
     pub duration: Duration,
     /// The fraction of the packets that was lost.

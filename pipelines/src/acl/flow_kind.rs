@@ -10,7 +10,7 @@ use crate::packet::icmp_error::IcmpError;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
 
 pub(super) enum FlowKind {
-    /// ARP, neighbour discovery, IGMP or MLD, without which a link does not work.
+    /// ARP, neighbour discovery, IGMP or MLD: control traffic that ACLs always allow.
     LinkControl,
     /// A non-first fragment.
     LaterFragment,
@@ -80,7 +80,7 @@ pub(super) fn ends(packet: &Packet) -> Option<Ends> {
     is_ip.then(|| Ends::read(packet.data(), &headers)).flatten()
 }
 
-/// The header offsets, with or without VLAN tags; `None` in non-first fragments.
+/// The offsets of a packet's IP and transport headers, with or without VLAN tags; `None` for non-first fragments.
 fn headers(packet: &Packet) -> Option<Headers> {
     let layers = &packet.layers;
     let (kind, l3) = (layers.kind, layers.l3.into());

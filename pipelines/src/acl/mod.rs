@@ -57,7 +57,7 @@ pub fn deliver<T: Trace>(
     (policy, egress): (&Policy, Egress),
     packet: &Packet,
 ) -> Step {
-    // Packets from heddle's host stack and replies made in place are exempt.
+    // ACLs do not apply to packets from heddle's host stack, or to replies that the switch generates by rewriting a request.
     let is_from_heddle =
         packet.in_port == egress.port || matches!(tables.port(packet.in_port).role, Role::Host(_));
     match Acls::of(tables, policy, egress.segment) {
@@ -95,15 +95,15 @@ struct Acls<'t> {
 }
 
 impl<'t> Acls<'t> {
-    /// `None` if there are no rules, so that everything is allowed.
+    /// Collects the endpoint's and the network's ACLs; `None` if there are none, so that everything is allowed.
     fn of(tables: &'t Tables, policy: &'t Policy, segment: SegmentId) -> Option<Self> {
         let network = tables.rules.row(segment.index()).and_then(Option::as_deref);
         let endpoint = policy.rules.as_deref();
         (endpoint.is_some() || network.is_some()).then_some(Self { endpoint, network, tables })
     }
 
-    /// A hash of both rule sets and of the flow's initial direction, which an entry stores in its MAC address field.
-    /// The direction is included because addresses can be forged, and so do not show which end is the endpoint.
+    /// A hash of both rule sets and of the flow's initial direction, stored in the MAC address field of the flow's conntrack entry. The
+    /// direction is included because addresses can be forged, and so do not show which end is the endpoint.
     fn ruleset_hash(self, initial_direction: Direction) -> MacAddr {
         let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
         let hash = hash_of(self.endpoint) ^ hash_of(self.network).rotate_left(24);
@@ -203,7 +203,7 @@ fn track_flow<T: Trace>(
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied flow stays tracked,
         // so that a reply is not taken for a new flow.
         Some((_, is_original)) if !is_syn => is_original,
-        // The connection predates the rules or its entry. Assume that the end with the lower port is the server.
+        // A mid-stream TCP segment without a conntrack entry: assume that the end with the lower port is the server.
         None if protocol == protocol::TCP && !is_syn => ends.source.port >= ends.destination.port,
         _ => true,
     };
@@ -255,7 +255,7 @@ fn find<'s>(
     ends: &Ends,
 ) -> Option<(Found<'s>, bool)> {
     let segment = SegmentId(port.0);
-    // Entries are not translated, so a reply's tuple is the request's, reversed.
+    // ACL conntrack entries have no NAT, so a reply's tuple is the request's, reversed.
     let find_from = |client, server| {
         state
             .flows

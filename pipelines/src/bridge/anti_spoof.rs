@@ -52,8 +52,8 @@ pub fn storm_control(state: &WorkerState, port: &Port) -> Step {
     }
 }
 
-/// Drops a frame with a spoofed source MAC. Only addresses of other endpoints are recorded, since the rest are
-/// unbounded.
+/// Drops a frame with a spoofed source MAC. It is logged as a duplicate only if another port owns that address, since an attacker can
+/// invent any number of others.
 #[cold]
 fn drop_spoofed_mac(state: &WorkerState, tables: &Tables, from: &Origin<'_>, source: u64) -> Step {
     if let Some((key, owner)) = bridge::owner(tables, from, source) {

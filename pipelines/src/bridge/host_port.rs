@@ -39,7 +39,7 @@ pub(super) fn passes_flood_copy(tables: &Tables, port: PortId, packet: &Packet) 
     let segment = if from.bars.is_host_port() { from.role.segment() } else { to.role.segment() };
     let Some(row) = tables.segment(segment) else { return false };
     match to.role {
-        // Peers resolve addresses from their own tables, and would take ARP and ND for a duplicate of their gateway.
+        // ARP and ND are not flooded to peers: they resolve addresses from their own tables, and would see a duplicate of their gateway.
         Role::Tunnel(_) => {
             row.routes.as_ref().is_some_and(|routes| routes.lead_out)
                 && matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6)

@@ -99,8 +99,8 @@ pub fn misplaced(key: Key, from: &Origin<'_>, owner: Option<PortId>) -> Duplicat
     DuplicateEvent { key, seen_at: from.id, belongs: owner, outcome: Outcome::Misplaced }
 }
 
-/// Finds the egress port in the segment, with its row. Floods multicast, broadcast and unknown unicast. Never returns
-/// the ingress port.
+/// Looks up the destination MAC address, and returns the egress port with its port table entry. Floods multicast, broadcast and unknown
+/// unicast. Never returns the ingress port.
 #[inline(always)]
 pub fn forward<'t, T: Trace>(
     state: &mut WorkerState,
@@ -142,8 +142,8 @@ pub fn forward<'t, T: Trace>(
     }
 }
 
-/// Drops a frame between ports that share an isolation group. Every tunnel is in a group, so this also clamps the MSS
-/// for tunnels.
+/// Enforces port isolation: drops a frame between ports that share an isolation group. Also clamps the TCP MSS for tunnels, since every
+/// tunnel port is in a group and so reaches this function.
 #[inline(never)]
 pub fn pass<T: Trace>(
     state: &mut WorkerState,
@@ -192,7 +192,7 @@ impl Location {
         Some(Self(u32::from(port.0) << 16 | u32::from(generation.number())))
     }
 
-    /// The port and its row; `None` if the address was learned for an earlier owner of the port's number.
+    /// The port and its port table entry; `None` if the port number has been reused since the MAC address was learned.
     #[inline(always)]
     pub(crate) fn port(self, tables: &Tables, segment: SegmentId) -> Option<(PortId, &Port)> {
         let port = PortId((self.0 >> 16) as u16);

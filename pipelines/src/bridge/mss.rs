@@ -77,7 +77,7 @@ fn lower_at(offset: usize, max_mss: u16, packet: &mut Packet) -> Option<u16> {
         return None;
     }
     *value = max_mss.to_be_bytes();
-    // A partial checksum does not cover the options yet.
+    // An offloaded (partial) checksum covers only the pseudo-header, so it needs no update.
     if !is_partial {
         let (old, new) = (Sum::of(&old_mss).at(offset), Sum::word(max_mss).at(offset));
         let segment: &mut tcp::Header = at(packet, l4)?;

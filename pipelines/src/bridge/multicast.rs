@@ -33,7 +33,7 @@ pub fn forward<R, T: Trace>(
     addresses: MacAddresses,
     packet: &Packet,
 ) -> Step<R> {
-    // 01:80:c2:00:00:00 to 0f (IEEE 802.1Q-2018, table 8-1): they address bridges themselves.
+    // Bridges must not forward the reserved addresses 01:80:c2:00:00:00 to 0f (IEEE 802.1Q-2018, table 8-1).
     if addresses.destination & !0xf == 0x0180_c200_0000 {
         return Break(Verdict::Drop(drops::RESERVED_GROUP));
     }

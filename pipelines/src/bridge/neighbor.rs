@@ -114,7 +114,7 @@ pub fn reply_solicitation(mac: MacAddr, flags: u32, packet: &mut Packet) -> Opti
     let (icmp, body) = layer4::<icmpv6::Header>(packet)?;
     let (solicitation, _) = icmpv6::Neighbor::ref_from_prefix(body).ok()?;
     let target = solicitation.target();
-    // A solicitation with another hop limit did not come from this link (RFC 4861, 7.1.1).
+    // A solicitation with a hop limit other than 255 did not come from this link (RFC 4861, 7.1.1).
     let is_valid = hop_limit == icmpv6::NEIGHBOR_HOP_LIMIT && icmp.code == 0;
     let has_no_extensions = l4 == l3 + ipv6::HEADER_LEN;
     if !is_valid || !has_no_extensions {

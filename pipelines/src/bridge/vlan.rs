@@ -88,12 +88,12 @@ pub fn leave<T: Trace>(
     match tagging {
         Tagging::Tagged(vid) => {
             let tag = vlan::Tag::new(vid, packet.layers.marking);
-            // There is always headroom, so only a bad checksum offset can fail.
+            // Pushing the tag can fail only for an invalid checksum offset, since there is always headroom.
             if dataplane::memory::vlan::push(packet, tag).is_none() {
                 return drop(BAD_OFFLOAD);
             }
         }
-        // The frame's own tag would become the outermost one, and put it into another VLAN.
+        // The native VLAN is sent untagged, so a tag inside the frame would put it into another VLAN (VLAN hopping).
         Tagging::Native(_) if begins_with_tag(packet) => return drop(drops::NATIVE_TAG),
         Tagging::Native(_) => {}
     }

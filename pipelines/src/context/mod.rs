@@ -1,5 +1,4 @@
-//! The inputs of every step besides the packet and the tables: the worker's state and the packet's
-//! origin, and the parse pass that prepares a batch.
+//! The context of the pipeline's stages: per-worker state, a packet's ingress port and network, and the parse pass over a batch.
 
 pub mod classify;
 pub(crate) mod flow_cache;

@@ -18,7 +18,7 @@ use crate::tables::{HostStack, Identity, Port, Role, Segment, Tables, Unknown};
 pub struct Origin<'t> {
     /// The ingress port, or the peer's port for a tunnelled packet.
     pub id: PortId,
-    /// That port's row in the port table.
+    /// The port table entry of the ingress port.
     pub port: &'t Port,
     /// The packet's segment; on a trunk, the one that its VLAN tag maps to. [`SegmentId::NONE`] if it has none.
     pub segment: SegmentId,
@@ -44,7 +44,7 @@ pub struct Origin<'t> {
     receiving_port: PortId,
     /// The VLAN ID, or the outer source address and VNI, that all packets with this ingress context share.
     mark: OriginKey,
-    /// Equal to `receiving_port` if all packets of that port have the same ingress context, otherwise [`NO_PORT`].
+    /// The receiving port if all its packets share one ingress context (not a trunk, underlay or tunnel), otherwise [`NO_PORT`].
     uniform_port: PortId,
     /// Whether the ingress port or segment has changed within the current run of packets.
     has_changed: bool,
@@ -151,7 +151,7 @@ impl<'t> Origin<'t> {
         self.has_policy
     }
 
-    /// Whether the network has health checks, which use the gateway's high ports.
+    /// Whether the network has service health checks, which use high TCP and UDP ports of the gateway's address.
     pub(crate) fn has_health_checks(&self) -> bool {
         self.services.is_some_and(|services| !services.has_no_health_checks)
     }

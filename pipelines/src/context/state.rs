@@ -143,7 +143,7 @@ impl WorkerState {
         found
     }
 
-    /// Counts a connection if it is new.
+    /// Increments the counter of new connections if `inserted` is a new entry, and returns `inserted`.
     #[inline]
     pub fn count(&self, inserted: Inserted) -> Inserted {
         self.balancing.begun.add(u64::from(matches!(inserted, Inserted::New(_))));

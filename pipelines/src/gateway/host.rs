@@ -76,7 +76,7 @@ fn is_from_endpoint(tables: &Tables, packet: &Packet) -> bool {
     })
 }
 
-/// Hands an endpoint's packet to the host.
+/// Forwards an endpoint's packet to the host's kernel, without NAT.
 pub fn leave<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,

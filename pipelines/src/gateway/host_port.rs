@@ -116,7 +116,7 @@ fn forward_from_kernel<T: Trace>(
     Break(Verdict::Forward(egress))
 }
 
-/// Whether hosts can reach the network's endpoints on other hosts. They cannot if the network is internal.
+/// Whether a host's kernel may reach this network's endpoints on other hosts. False for an internal network.
 pub(crate) fn spans_hosts(tables: &Tables, from: &Origin<'_>) -> bool {
     let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
     routes.is_some_and(|routes| routes.lead_out)

@@ -48,7 +48,7 @@ pub fn answer<T: Trace>(
         return Continue(());
     }
     let Some(gateway) = from.gateway else { return Continue(()) };
-    // On a Linux bridge, the kernel answers for the gateway's addresses.
+    // ARP and ND from a host port are left to the kernel, which answers for the gateway's addresses there.
     if !is_for_gateway && from.port.bars.is_host_port() {
         return Continue(());
     }
@@ -144,7 +144,7 @@ fn is_neighbor_reply(packet: &Packet) -> bool {
     }
 }
 
-/// Gives the packet to the host stack, within the limits of the network and the sender.
+/// Punts the packet to heddle's host stack, subject to the rate limits of the network and the sender.
 fn punt(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> Verdict {
     let Some(host) = from.host else { return Verdict::Drop(NO_HOST_STACK) };
     let Limits { questions: dns_limit, rest: other_limit, senders, .. } = &*host.limits;

@@ -63,8 +63,7 @@ pub fn pass<T: Trace>(
     }
 }
 
-/// The source address of a packet that may be routed. A peer routes its own packets, and tagged frames belong to
-/// another link.
+/// The packet's source IP address; `None` if it must not be routed: it is from a peer, which routes its own packets, or is VLAN-tagged.
 fn sender(from: &Origin<'_>, packet: &Packet) -> Option<IpAddr> {
     if matches!(from.port.role, Role::Tunnel(_)) || !packet.layers.are_plain() {
         return None;

@@ -96,7 +96,7 @@ fn error_v6(
 /// The gateway's addresses, if one of them may be the source of the ICMP error. An error for a sender on another host uses the original
 /// destination instead, since that host accepts only endpoints' addresses.
 fn gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
-    // A kernel discards a packet from its own address.
+    // Peers and the host's kernel own the gateway's address too, and a kernel discards packets from its own address.
     let sender_has_gateway_address =
         matches!(from.port.role, Role::Tunnel(_)) || from.port.bars.is_host_port();
     from.gateway.filter(|_| !sender_has_gateway_address)

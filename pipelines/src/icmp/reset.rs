@@ -14,7 +14,7 @@ use crate::packet::rewrite::Headers;
 pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
     let reset = reset_header(packet.data(), headers)?;
     let l3 = packet.layers.l3;
-    // The original headers are at least as long as the new ones.
+    // The RST is built in place, since the original headers are at least as long as its own.
     let (length, pseudo) = match headers.kind {
         Kind::Ipv4 => reverse_ipv4(at(packet, l3)?),
         _ => reverse_ipv6(at(packet, l3)?),

@@ -113,13 +113,13 @@ fn decrypt_at(
 pub(super) fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t Inbound, Reason> {
     let (header, _) = esp::Header::ref_from_prefix(esp_bytes).map_err(|_| drops::MALFORMED_ESP)?;
     let sa = Spi::new(header.spi.get()).and_then(|spi| tables.inbound.find(spi));
-    // A removed peer's port may be vacant or reused.
+    // Ignores an SA whose peer has been removed: its port number may be unused or reassigned.
     let has_peer = |sa: &&Inbound| matches!(tables.port(sa.peer).role, Role::Tunnel(_));
     sa.map(|sa| &**sa).filter(has_peer).ok_or(drops::UNKNOWN_SPI)
 }
 
-/// Decrypts with an SA that this worker has claimed. A failure releases a first claim, so that a forged packet cannot pin the SA to a
-/// worker.
+/// Decrypts with an SA that this worker owns. If the SA's first packet fails, ownership is released, so that a forged packet cannot pin the
+/// SA to a worker.
 #[inline(always)]
 pub(super) fn decrypt_claimed(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     decrypt(sa, esp_bytes).inspect_err(|_| sa.release_if_unauthenticated())

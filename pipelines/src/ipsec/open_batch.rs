@@ -27,8 +27,8 @@ use crate::tables::{Role, Tables};
 /// The longest merged frame that fits into the outer IP packet.
 const MAX_MERGED_LEN: usize = u16::MAX as usize - ipv4::HEADER_LEN - TUNNEL_LEN as usize;
 
-/// Implements [`Pipeline::open_batches`](dataplane::pipeline::Pipeline::open_batches). Single packets are decrypted
-/// too, since the anti-replay window could pass them otherwise.
+/// Implements [`Pipeline::open_batches`](dataplane::pipeline::Pipeline::open_batches). Packets outside batches are decrypted here too, in
+/// arrival order; otherwise later batches could advance the anti-replay window past them.
 #[inline(never)]
 pub(crate) fn open_batches(
     state: &mut WorkerState,
@@ -57,8 +57,8 @@ pub(crate) fn open_batches(
     output.finish_merge();
 }
 
-/// Outputs the datagrams of one batch. Those without an SA of this worker stay encrypted, so that [`open`] drops them
-/// or hands them off.
+/// Decrypts the datagrams of one batch into `output`. Those whose SA is unknown or owned by another worker stay encrypted, so that [`open`]
+/// drops them or hands them off.
 fn open_batch<C: OuterHeaders>(
     state: &WorkerState,
     tables: &Tables,
@@ -95,7 +95,7 @@ struct Output<'o> {
     merge: Option<MergedPacket>,
 }
 
-/// A VXLAN packet to whose TCP segment further ones may be appended.
+/// A VXLAN packet that is being built by coalescing TCP segments (GRO).
 struct MergedPacket {
     packet: Packet,
     outer_len: u16,
@@ -134,7 +134,7 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// Appends a UDP datagram from `peer` to the current merge, or starts a packet with it.
+    /// Coalesces a decrypted VXLAN datagram from `peer` into the pending GSO packet, or starts a new packet with it.
     #[inline(always)]
     fn add_decrypted<C: OuterHeaders>(
         &mut self,
@@ -173,7 +173,7 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// Outputs the current merge as a VXLAN device delivers one: with the offload state of its inner packet.
+    /// Outputs the pending coalesced packet with the offload state of its inner packet, as a kernel VXLAN device does.
     fn finish_merge(&mut self) {
         let Some(MergedPacket { mut packet, outer_len, run, .. }) = self.merge.take() else {
             return;
@@ -205,7 +205,7 @@ fn split_tunnel(peer: PortId, class: u8, datagram: &[u8]) -> Option<(TunnelKey, 
     (usize::from(udp.length.get()) == datagram.len()).then_some((key, frame))
 }
 
-/// UDP is not merged, since the later stages count and limit its datagrams singly.
+/// Starts coalescing at this frame if it is TCP. UDP is not coalesced, since later stages count and limit each datagram.
 fn start_tcp_run(frame: &[u8]) -> Option<Run> {
     Layers::of(frame).filter(|layers| layers.protocol == protocol::TCP)?;
     Run::start(frame, Offload::PLAIN)

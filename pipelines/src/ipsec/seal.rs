@@ -37,7 +37,7 @@ pub fn encrypt(sa: &Outbound, underlay: &Underlay, packet: &mut Packet) {
     };
     if result.is_none() {
         debug_assert!(false, "it was not wrapped");
-        // Never send cleartext.
+        // Encryption failed, so the packet is zeroed to keep cleartext off the wire.
         packet.data_mut().fill(0);
     }
 }
@@ -69,7 +69,7 @@ impl Outbound {
 fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Reason> {
     let start = usize::from(C::LEN + sa.header_len());
     let payload_len = packet.len().checked_sub(start).ok_or(BAD_OFFLOAD)?;
-    // There is always tailroom, so only a bad length can fail.
+    // Growing the packet can fail only for an invalid length, since there is always tailroom.
     packet.set_len(start + encrypted_len(payload_len)).then_some(()).ok_or(BAD_OFFLOAD)?;
     let frame = packet.data_mut();
     if sa.tunnel {
@@ -172,7 +172,7 @@ fn encrypt_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet, checksum: boo
     Some(())
 }
 
-/// The only place that encrypts. `esp_bytes` range from the ESP header, which has the nonce, to the end of the ICV.
+/// Encrypts in place; all ESP encryption goes through here. `esp_bytes` spans the ESP header, which has the nonce, to the end of the ICV.
 #[inline(always)]
 pub(super) fn encrypt_payload(sa: &Outbound, esp_bytes: &mut [u8]) -> Option<()> {
     let (header, esp_payload) = esp::Header::mut_from_prefix(esp_bytes).ok()?;

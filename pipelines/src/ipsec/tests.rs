@@ -112,7 +112,7 @@ impl SaPair {
         packet
     }
 
-    /// A VXLAN packet in clear and encrypted.
+    /// Builds a VXLAN packet with this inner frame, and returns its cleartext and its encrypted form.
     fn sealed(&mut self, inner: &[u8]) -> (Vec<u8>, Vec<u8>) {
         let clear = self.packet(inner, 0);
         (self.free(clear), self.seal(inner).unwrap())

@@ -159,8 +159,7 @@ fn probe_backend(
     Some(Probe { segment, to: Some(Egress { port, segment }), frame })
 }
 
-/// A segment without data. A stateful firewall ignores a SYN in an established connection, where it would
-/// drop an ACK outside the window.
+/// Builds a TCP SYN without data. A stateful firewall ignores a SYN in an established connection, but would drop an out-of-window ACK.
 fn build_syn(
     [source, destination]: [MacAddr; 2],
     [from, to]: [Socket; 2],

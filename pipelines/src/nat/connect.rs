@@ -36,8 +36,8 @@ pub(crate) fn connect<'s>(
 ) -> Step<Option<Connection>> {
     let Request { lookup, event, .. } = request;
     let entry = state.find(lookup).filter(|entry| {
-        // A SYN from the same port starts a new connection, unless the old backend still accepts it. That includes
-        // an unanswered entry, whose backend may be on a dead host: each SYN would renew it.
+        // A SYN that reuses a tuple keeps its entry only if the old backend still accepts new connections. This also applies to half-open
+        // entries, whose backend may be on a dead host: each SYN retransmission would renew them.
         let is_kept = event != Event::Asked
             || service().is_some_and(|service| service.accepts_new(&entry.connection));
         is_kept || !entry.end()

@@ -135,7 +135,7 @@ fn relay_to_client(
     }
 }
 
-/// Translates a client's error about a reply from a service, for the backend.
+/// Translates a client's ICMP error about a service's reply, so that the backend recognises the quoted packet.
 fn client_error(
     state: &WorkerState,
     from: &Origin<'_>,
@@ -150,7 +150,7 @@ fn client_error(
     Some((connection, ends, Ends { source: backend, destination }))
 }
 
-/// Translates an error about a client's packet to a backend, for the client. The backend itself may have sent it.
+/// Translates an ICMP error about a request to a backend, so that the client recognises the quoted packet. The backend may be its sender.
 fn backend_error(
     state: &WorkerState,
     tables: &Tables,

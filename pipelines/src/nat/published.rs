@@ -268,7 +268,7 @@ fn reply_path(
             None => external(tables.published.as_ref()?.underlay, connection.station),
         };
     }
-    // Only the host that the client connected to can reach that host's own programs and the clients that came through its kernel.
+    // No direct server return for processes on the entry host, or for clients that came through its kernel: only it can reach them.
     let may_return = client != entry && !is_alias(entry);
     let direct = tables.direct.as_ref().filter(|direct| direct.returns && may_return);
     if let Some(direct) = direct

@@ -96,7 +96,7 @@ pub(crate) fn source_port_may_clash(
     from: &Origin<'_>,
     packet: &Packet,
 ) -> bool {
-    // An ICMP error may be about a connection with an entry.
+    // Packets without a flow are always looked up, since an ICMP error may quote a tracked connection.
     let SnatPacketKind::Flow(flow, _) = SnatPacketKind::of(packet) else { return true };
     let (Ends { source, destination: remote }, protocol) = (flow.ends, flow.headers.protocol);
     let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };

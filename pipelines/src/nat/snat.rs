@@ -142,7 +142,7 @@ pub(crate) fn leave_if_needed<T: Trace>(
         SnatPacketKind::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
             let Ends { source: endpoint, destination: remote } = ends;
             let lookup = SnatLookup { segment: from.segment, protocol, own: endpoint, remote };
-            // Packets that a peer would mistake for tunnel packets go to `leave` too, which drops them.
+            // Packets that a peer would mistake for VXLAN also take the SNAT path, which drops them.
             mimics_tunnel_packet(tables, protocol, remote) || find(state, &lookup).is_some()
         }
         SnatPacketKind::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
@@ -275,8 +275,8 @@ pub fn arrive<T: Trace>(
     }
 }
 
-/// The adjacency of a connection's endpoint. A learned MAC address may have aged out, and the frame is then flooded.
-/// In a network that does not learn, an unknown MAC address means that the endpoint is gone.
+/// The egress port and MAC addresses that reach a connection's endpoint. If its learned MAC address has aged out, the frame is flooded. In
+/// a network without learning, an unknown MAC address means that the endpoint is gone.
 fn endpoint_adjacency<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
@@ -394,7 +394,7 @@ fn ethernet_header(packet: &Packet) -> Option<ethernet::Header> {
     ethernet::Header::ref_from_prefix(packet.data()).ok().map(|(l2, _)| *l2)
 }
 
-/// The key of a network's SNAT fragments in the fragment table. It differs from the key of its service fragments.
+/// The pseudo segment ID under which the fragment table stores a network's SNAT fragments, apart from its service fragments.
 const fn fragment_key_segment(segment: SegmentId) -> SegmentId {
     SegmentId(!segment.0)
 }

@@ -219,7 +219,7 @@ fn translate_request<T: Trace>(
     let lookup = flow.lookup(from.segment, client, Target::ToService(destination));
     let listener = Listener { protocol: flow.protocol(), socket: destination };
     let event = Event::of(flow.flags, true);
-    // A hairpin reply goes to the VIP at the client's port, which a port range can include.
+    // A hairpinned reply is addressed to the VIP at the client's port. If a service's port range includes that, it looks like a request.
     let is_syn = flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_reply = || !is_syn && find_hairpin(state, from, &flow).is_some();
     let service = || services.find(listener).filter(|_| !is_reply());
@@ -277,9 +277,9 @@ fn translate_reply<T: Trace>(
     let ended_entry = || abort::ended_connection(state, from, &lookup);
     if let Some(connection) = entry.map(|entry| entry.connection).or_else(ended_entry) {
         let neighbor = Neighbor { segment: from.segment, address: connection.client.address };
-        // A local endpoint with a masqueraded client's address is not that client.
+        // An SNATed external client may have the same IP address as a local endpoint, so that endpoint's MAC address is ignored.
         let mac = tables.neighbors.find(neighbor).filter(|_| client.is_none());
-        // A client that has moved to another host is served by that host.
+        // If the client has moved to another host, that host translates the reply.
         if mac.is_some_and(|mac| is_remote(tables, from, mac.to_u64())) {
             return Continue(addresses);
         }
@@ -316,7 +316,7 @@ pub(super) fn is_via_host_port(from: &Origin<'_>, connection: &Connection) -> bo
     connection.is_direct() || from.gateway.is_some_and(is_to_vip)
 }
 
-/// The connection of a backend to itself through a VIP, if the packet is its reply.
+/// Finds the hairpin connection (from a backend to itself through a VIP) to which this packet is a reply.
 #[inline(never)]
 fn find_hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> Option<Found<'s>> {
     let Ends { source: backend, destination } = flow.ends;
@@ -347,7 +347,7 @@ fn translate_bridged<T: Trace>(
 ) -> Step {
     let Ends { source, destination } = flow.ends;
     let lookup = flow.lookup(from.segment, destination, Target::FromBackend(source));
-    // A client that has moved to another host is served by that host.
+    // If the client has moved to another host, that host translates the reply.
     let has_moved = || !tables.peers.is_empty() && is_remote(tables, from, addresses.destination);
     if let Some(entry) = state.find(&lookup) {
         if has_moved() {
@@ -374,7 +374,7 @@ fn translate_bridged<T: Trace>(
         return Break(abort::answer::<T>(state, from, &flow, packet));
     }
     let listener = Listener { protocol: flow.protocol(), socket: destination };
-    // A peer tracks its own clients, and no service's client has the gateway's address.
+    // Packets from peers are tracked by the peer, and the host stack's cannot clash with those of a service's client.
     let is_client = !matches!(from.port.role, Role::Tunnel(_) | Role::Host(_));
     if is_client && services.has_backend(listener) {
         track_direct::<T>(state, tables, from, addresses, flow, packet)?;

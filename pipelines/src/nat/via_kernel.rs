@@ -102,7 +102,7 @@ pub(crate) fn enter_at_vip<T: Trace>(
     Break(verdict)
 }
 
-/// Hands a reply from a published port to the kernel as one from its VIP.
+/// Sends a published port's reply to the host's kernel, with its source rewritten to the service's VIP and port.
 pub(crate) fn leave_at_vip(tables: &Tables, segment: SegmentId, packet: &mut Packet) -> Verdict {
     let locate = |parsed: NatPacket| {
         let row = tables.segment(segment)?;
@@ -155,7 +155,7 @@ pub(crate) fn leave(tables: &Tables, exit: &KernelEgress, packet: &mut Packet) -
     Verdict::Forward(Egress { port: exit.port, segment: exit.segment })
 }
 
-/// A packet with ports or a fragment of one, or an ICMP error about one.
+/// A packet that NAT can rewrite: TCP, UDP or SCTP, a fragment of those, or an ICMP error.
 enum NatPacket {
     Packet(Headers, Ends),
     Error(IcmpError),
@@ -202,7 +202,7 @@ impl NatPacket {
         self.change(|ends| Ends { source: Socket { address, ..ends.source }, ..ends }, packet);
     }
 
-    /// An error's quoted packet travelled in the opposite direction, so it gets the mirrored change.
+    /// Rewrites the packet's addresses and ports with the given function. An ICMP error's quoted packet gets the reverse change.
     fn change(self, change: impl Fn(Ends) -> Ends, packet: &mut Packet) {
         match self {
             Self::Packet(_, ends) if change(ends) == ends => {}

@@ -69,7 +69,7 @@ pub struct Recorder {
     records: Producer<Record>,
     bytes: Producer<u8>,
     missed: Arc<[Counter]>,
-    /// The record of the frame that the pipeline is processing. Its bytes are already on the ring, since the pipeline may change them.
+    /// The record of the frame in the pipeline, which awaits its verdict. The bytes were copied first, since the pipeline may change them.
     current: Option<Record>,
     /// Whether the frame was just decrypted, and will enter the pipeline again.
     is_decrypted: bool,
@@ -85,7 +85,7 @@ pub struct Recording {
 
 /// The ring has one record per this many bytes, which is about the size of a small frame.
 const BYTES_PER_RECORD: usize = 128;
-/// All possible port numbers, since ports may be added during a capture.
+/// The number of possible port IDs. Each gets a counter, since ports may be added during a capture.
 const PORT_COUNT: usize = 1 << 16;
 
 impl CaptureSpec {
@@ -171,7 +171,7 @@ impl Recorder {
         Some(Record { at, port, event, offload: packet.offload, len, captured })
     }
 
-    /// Appends a record. `copy` has checked that the ring has room.
+    /// Appends a record. The ring was checked for room when the frame was copied.
     fn push(&mut self, record: Record) {
         let result = self.records.push(record);
         debug_assert!(result.is_ok(), "bytes without a record");

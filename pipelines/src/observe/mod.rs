@@ -1,5 +1,4 @@
-//! Packet tracing and capture. The stages report to these through the worker state, and the control
-//! plane reads the rings.
+//! Packet tracing and capture. Pipeline stages push events and frames into per-worker rings, which the control plane reads.
 
 pub mod capture;
 pub mod filter;

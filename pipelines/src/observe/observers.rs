@@ -96,7 +96,7 @@ impl Observers {
         });
         if let Some(recorder) = &mut self.recorder {
             match step {
-                // A tunnel has already recorded both the inner and the outer frame.
+                // Nothing to record: encapsulation has already captured both the inner and the outer frame.
                 Continue(()) if packet.layers.outer > 0 => {}
                 Continue(()) => recorder.sent(egress.port, packet, now),
                 Break(Verdict::Drop(reason)) => recorder.lost(reason, packet, now),

@@ -138,7 +138,7 @@ pub enum TraceEvent {
     Refused(Egress, Verdict),
 }
 
-/// Bytes of a packet's head in [`TraceEvent::Entered`]: Ethernet, a tag, IPv6, TCP.
+/// The number of leading frame bytes in [`TraceEvent::Entered`]: enough for Ethernet, a VLAN tag, IPv6 and TCP.
 pub const HEAD: usize = 80;
 
 /// Records the trace events of one worker.

@@ -88,12 +88,12 @@ fn decap<T: Trace>(
     Continue(())
 }
 
-/// This host's end of the tunnels for packets from a port, and whether they came encrypted.
+/// The underlay configuration for packets from `port`, and whether they were decrypted; `None` if the port carries no tunnels.
 #[inline(always)]
 pub(crate) fn underlay_of(tables: &Tables, port: PortId) -> Option<(&Underlay, bool)> {
     match &tables.port(port).role {
         Role::Underlay(underlay) => Some((underlay, false)),
-        // A decrypted packet has the peer's port already: see `ipsec`.
+        // Decryption (`ipsec`) has already changed the ingress port to the peer's tunnel port.
         Role::Tunnel(tunnel) => Some((&tunnel.underlay, true)),
         _ => None,
     }
@@ -227,7 +227,7 @@ fn propagate_ecn(outer: u8, packet: &mut Packet) -> Option<()> {
     if signals_congestion(outer) { mark_congestion(outer, packet) } else { Some(()) }
 }
 
-/// Whether an outer traffic class may change the inner one.
+/// Whether the outer header's ECN bits may have to be propagated to the inner header.
 #[inline(always)]
 pub(crate) fn signals_congestion(outer: u8) -> bool {
     matches!(outer & ECN, ECT_1 | CE)

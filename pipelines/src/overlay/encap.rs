@@ -101,8 +101,8 @@ fn encrypted_run(
     encrypt::<Untraced>(state, tunnel, network, egress, packets, check_mtu)
 }
 
-/// Encrypts segments of the GSO packet `packet` into a batch of datagrams, and returns their number. `None` if they
-/// have to be emitted singly, which also reports why one is dropped.
+/// Encrypts segments of the GSO packet `packet` into a batch of datagrams, and returns their number. On `None` the caller must emit the
+/// segments one by one, which also reports any drop reason.
 #[inline(never)]
 pub(crate) fn batch(
     state: &WorkerState,
@@ -199,7 +199,7 @@ fn write<T: Trace>(
     gap: u16,
     packet: &mut Packet,
 ) -> Step {
-    // There is always headroom, so only a bad length can fail.
+    // Writing the headers can fail only for an invalid length, since there is always headroom.
     if hop.write(packet, fields, gap).is_none() {
         return drop(BAD_OFFLOAD);
     }
@@ -233,7 +233,7 @@ fn wrap<T: Trace>(
 /// Does nothing: [`leave`] has already encrypted its packet.
 pub fn complete(_: &mut WorkerState, _: &Tables, _: &mut [Packet]) {}
 
-/// A flow's port in the dynamic range, 49,152 to 65,535 (RFC 7348, 5; RFC 6335, 6).
+/// The outer UDP source port for a flow hash, in the dynamic range 49,152 to 65,535 (RFC 7348, 5; RFC 6335, 6).
 #[inline(always)]
 const fn source_port(flow: u32) -> u16 {
     0xc000 | (flow >> 18) as u16

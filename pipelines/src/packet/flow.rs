@@ -82,5 +82,5 @@ fn fold(addresses: u64, ports: u32) -> u32 {
     (mixed >> 32) as u32
 }
 
-/// The golden ratio's fraction in 64 bits, odd.
+/// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio, rounded to an odd number.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -9,7 +9,7 @@ use crate::packet::rewrite::{Ends, Headers, has_ports};
 
 #[derive(Clone, Copy)]
 pub(crate) struct Fragment {
-    /// Only the first fragment has a layer 4 offset.
+    /// The header offsets. Only the first fragment has a layer 4 offset.
     pub(crate) headers: Headers,
     /// The IP addresses, with zero ports.
     pub(crate) ends: Ends,

@@ -215,7 +215,7 @@ fn datagram<'f>(
     datagram.filter(|_| is_valid_len).ok_or(drops::MALFORMED)
 }
 
-/// A zero checksum means that there is none. Tunnels may do this over IPv6 too (RFC 6935, 5).
+/// Verifies the outer UDP checksum. Zero means that there is none, which tunnels may use over IPv6 too (RFC 6935, 5).
 #[inline(always)]
 fn verify(udp: &udp::Header, datagram: &[u8], pseudo: impl FnOnce() -> Sum) -> Result<(), Reason> {
     let is_valid = udp.checksum == 0 || pseudo().combine(Sum::of(datagram)).is_right();

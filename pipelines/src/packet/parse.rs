@@ -29,7 +29,7 @@ pub struct MacAddresses {
 impl MacAddresses {
     #[inline(always)]
     pub(crate) fn of(header: &ethernet::Header) -> Self {
-        // Two overlapping words take half the instructions of two addresses.
+        // Loading two overlapping 64-bit words takes half the instructions of copying two 6-byte addresses.
         let word = |at: usize| {
             header.as_bytes()[at..].first_chunk().copied().map_or(0, u64::from_be_bytes)
         };
@@ -101,7 +101,7 @@ pub(crate) fn plain_ipv6(frame: &[u8], ethertype: u16) -> Option<Layers> {
 
 #[inline(never)]
 fn parse_tagged(frame: &[u8], is_trunk: impl FnOnce() -> bool) -> Layers {
-    // A trunk adds a tag of its own.
+    // A frame on a trunk may have one more VLAN tag: the one that selects its segment.
     let max_tags = MAX_TAGS + usize::from(is_trunk());
     let mut offset = ethernet::HEADER_LEN;
     for _ in 0..max_tags {

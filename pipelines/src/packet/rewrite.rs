@@ -133,7 +133,7 @@ impl Ends {
         Sum::word(self.source.port).combine(Sum::word(self.destination.port))
     }
 
-    /// The sockets of a reply.
+    /// Swaps source and destination, as in a reply.
     #[must_use]
     pub const fn reversed(self) -> Self {
         Self { source: self.destination, destination: self.source }
@@ -215,7 +215,7 @@ fn rewrite_echo_identifier(
         return;
     };
     let Some(echo) = at::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN) else { return };
-    // One of the two ports is the identifier, and the other is zero.
+    // An echo's identifier is stored as the requester's port and the other port is zero, so ORing them yields it.
     let identifiers = [old, new].map(|ends| ends.source.port | ends.destination.port);
     echo.identifier = identifiers[1].into();
     let Some(header) = at::<icmp::Header>(frame, l4) else { return };

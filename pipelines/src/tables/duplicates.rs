@@ -73,7 +73,7 @@ const TIMES: usize = 4;
 
 const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
 const SETS: usize = if cfg!(loom) { 1 } else { 64 };
-/// How long an event keeps its slot after it last occurred: control reads every second.
+/// How long an event keeps its slot after it last occurred. The control plane polls the log every second.
 const RETENTION_SECONDS: u32 = 3;
 /// A port number that the control plane never assigns.
 const NO_PORT: PortId = PortId(u16::MAX);

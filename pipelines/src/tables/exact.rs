@@ -221,7 +221,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         (index + 1) & ((1 << self.bits) - 1)
     }
 
-    /// Multiplication mixes towards the upper bits, so those select the bucket.
+    /// The index of a key's first bucket, from the upper bits of its hash, which multiplication mixes best.
     #[inline(always)]
     fn bucket(&self, key: K) -> usize {
         #[expect(clippy::cast_possible_truncation, reason = "at most `bits` bits are left")]

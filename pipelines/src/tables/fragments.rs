@@ -135,7 +135,7 @@ impl Fragments {
         self.due = Nanos(now.0 + REORDER_TIMEOUT.0);
     }
 
-    /// Until when a datagram waits; `None` if there is no room for it.
+    /// The time until which a datagram's fragments wait for the first one; `None` if too many datagrams are waiting.
     fn deadline(&mut self, key: Key, port: PortId, now: Nanos) -> Option<Nanos> {
         // An entry is kept past its deadline, because otherwise the datagram's held fragments would start a new wait when they are retried.
         self.waiting.retain(|waiting| now.since(waiting.deadline) < REORDER_TIMEOUT);

@@ -92,7 +92,7 @@ impl Permutation {
     }
 }
 
-/// The index of each slot's owner: in turn, each permutation takes its first free slot. `None` if there is none.
+/// Populates the Maglev table: the backends take turns to claim their most preferred free slot. `None` if there are no backends.
 fn fill(permutations: &[Permutation]) -> Option<Vec<u16>> {
     let max_weight = permutations.iter().map(|permutation| permutation.weight).max()?;
     let mut progress: Vec<_> =

@@ -84,7 +84,7 @@ pub struct Tables {
     pub crowding: Arc<Vec<Neighbor>>,
     /// The sorted ports that have reached their limit of tracked ACL flows.
     pub talkative: Arc<Vec<PortId>>,
-    /// Counts changes of services and of egress NAT, after which some connections may have to end.
+    /// A generation counter for services and egress NAT. When it changes, conntrack entries must be revalidated.
     pub served: u64,
 }
 

@@ -46,7 +46,7 @@ impl Tables {
 
     /// Whether packets can create entries in the conntrack table of NAT, and in that of ACLs.
     pub fn uses_conntrack(&self) -> [bool; 2] {
-        // The host's kernel translates for the senders that it has a route to.
+        // SNAT is needed only for subnets that the host has no route to; its kernel masquerades the others.
         let has_unrouted_subnet = |segment, routes: &Routes| {
             routes.lead_out
                 && routes.subnets.iter().any(|net| !self.host.routes_to(segment, net.first()))

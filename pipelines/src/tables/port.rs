@@ -121,7 +121,7 @@ impl Default for Port {
 pub struct Bars(u8);
 
 impl Bars {
-    /// The port exchanges frames with all others.
+    /// No isolation: the port exchanges frames with all others.
     pub const NONE: Self = Self(0);
     /// An endpoint of an isolated network: it reaches neither other endpoints nor peers.
     pub const ISOLATED: Self = Self(1);
@@ -137,7 +137,7 @@ impl Bars {
         self.0 == Self::HOST_PORT.0
     }
 
-    /// Whether either port is in any group.
+    /// Whether either port is in an isolation group.
     #[inline(always)]
     pub const fn any(self, other: Self) -> bool {
         self.0 | other.0 != 0

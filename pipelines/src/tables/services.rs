@@ -24,7 +24,7 @@ pub struct Services {
     backends: Vec<Listener>,
     /// The backends' ports, including ranges. It quickly excludes most packets.
     ports: Arc<PortFilter>,
-    /// The backends of port ranges, each with the number of ports after its first.
+    /// The backends that listen on a port range: each one's first socket, and the number of further ports.
     ranges: Vec<(Listener, u16)>,
     /// Whether any service SNATs external clients to the gateway's address.
     pub(crate) masquerade: bool,
@@ -52,7 +52,7 @@ pub struct Service {
     /// For a port range: the first port, and how many follow. Each maps to the backend's port at the same offset.
     first: u16,
     extra_ports: u16,
-    /// `None` if at most one backend accepts new connections.
+    /// The Maglev lookup table; `None` if at most one backend accepts new connections.
     ring: Option<Ring>,
     /// Whether the Maglev table is shared with another port of the service.
     shares_maglev_table: bool,
@@ -439,7 +439,7 @@ impl Socket {
         self.address == other.address && other.port.wrapping_sub(self.port) <= extra_ports
     }
 
-    /// A hash that all hosts agree on.
+    /// A hash of the address and port that is the same on all hosts.
     #[inline(always)]
     fn identity(self) -> u64 {
         let [high, low] = self.address.to_words();

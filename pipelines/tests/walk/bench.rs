@@ -24,7 +24,7 @@ pub(crate) const LEARNING: SegmentId = SegmentId(2);
 /// An isolated network, whose endpoints reach only the gateway.
 pub(crate) const ISOLATED: SegmentId = SegmentId(3);
 
-/// The network of each port. Ports 1 and 4 accept every offload.
+/// The network of each test port, indexed by port number. Ports 1 and 4 accept every offload.
 pub(crate) const SEGMENTS: [SegmentId; 9] =
     [SECURED, SECURED, SECURED, LEARNING, LEARNING, LEARNING, ISOLATED, ISOLATED, SegmentId::NONE];
 
@@ -133,7 +133,7 @@ pub(crate) struct Bench {
     pub(crate) tunnels: [Arc<PortCounters>; 2],
     host: Consumer<Punted>,
     now: Nanos,
-    /// The drops at the last call of [`Bench::new_drops`]: in all, and by symbol.
+    /// The drop counts at the last call of [`Bench::new_drops`]: the total, and by reason.
     last_drops: (u64, HashMap<&'static str, u64>),
     pub(crate) learning: Arc<Learning>,
     pub(crate) balancing: Arc<Balancing>,
@@ -146,7 +146,7 @@ pub(crate) const UNDERLAY: PortId = PortId(8);
 pub(crate) const TUNNELS: [PortId; 2] = [PortId(10), PortId(11)];
 /// A network's punt limit in packets per second. The burst is a tenth of that.
 pub(crate) const PUNT_RATE: u64 = 670;
-/// With small seeds, all addresses would share a bucket.
+/// Hash seeds for the FDB. They use all 64 bits, since small seeds would put all addresses into one bucket.
 const SEEDS: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xd1b5_4a32_d192_ed03];
 const MEMORY: Geometry = Geometry { owners: 1, small: 257, runs: 67 };
 
@@ -169,7 +169,7 @@ impl Bench {
         let duplicates = Arc::clone(&state.duplicates);
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
         let (host_ring, host) = RingBuffer::new(1);
-        // The only worker has no ring to itself.
+        // The only ring leads to the host stack, since a single worker hands no packets to other workers.
         let to_host = Some(RingSender::new(host_ring, None));
         let rings = Rings { to: vec![None], host: to_host, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);

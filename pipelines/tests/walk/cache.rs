@@ -11,7 +11,7 @@ const ROUNDS: usize = 6;
 #[derive(Debug, Clone)]
 enum Step {
     Send(u16, Vec<u8>, Offload, usize),
-    /// Each frame twice, in one batch per port.
+    /// Sends each frame twice, in one batch per port.
     Batches(Vec<(u16, Vec<u8>, Offload)>),
     Change(Change),
     /// Ends all connections, as the control plane does for a removed backend.
@@ -93,7 +93,7 @@ fn port_scan_temporarily_disables_the_flow_cache() {
         (0..10).for_each(|_| _ = bench.send(0, &datagram_to(1)).only(1));
         hits(bench) - before
     };
-    // The first packet creates the flow, and the second is recorded.
+    // Only 8 of 10 packets hit: the first creates the conntrack entry, and the second fills the flow cache.
     assert_eq!(cache_hits_for_ten_packets(&mut bench), 8);
     (2..6000).for_each(|port| _ = bench.send(0, &datagram_to(port)).only(1));
     assert_eq!(cache_hits_for_ten_packets(&mut bench), 0);

@@ -89,7 +89,7 @@ fn other_cases() -> Vec<Case> {
 #[test]
 fn every_drop_reason_is_covered_by_a_test() {
     let mut bench = Bench::new();
-    // These have tests of their own: below, in `duplicates`, `vlan`, `overlay` and `esp`.
+    // These drop reasons are tested separately: below, and in `duplicates`, `vlan`, `overlay` and `esp`.
     let mut tested: BTreeSet<&str> = ["storm", "stale_egress", "punt_limit"].into();
     tested.extend(["damped", "misplaced", "unknown_vlan", "untagged", "own_vlan", "native_tag"]);
     tested.extend(

@@ -309,7 +309,7 @@ fn gso_packet_leaves_as_encrypted_segments() {
     assert_eq!(payload, frame[54..]);
 }
 
-/// More segments than a transmit array or the pool holds, so the array is flushed during segmentation.
+/// The GSO packet has more segments than the transmit queue or the pool holds, so the queue is flushed during segmentation.
 #[test]
 fn gso_segments_are_encrypted_even_if_the_transmit_queue_is_flushed_midway() {
     const SEGMENTS: usize = 321;

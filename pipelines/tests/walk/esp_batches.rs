@@ -73,7 +73,7 @@ fn delivered_frames(outcome: Outcome) -> Vec<Vec<u8>> {
     outcome.out.into_iter().flat_map(|(_, frame, offload)| segments(&(frame, offload))).collect()
 }
 
-/// Nine full segments and a short one.
+/// The TCP segments of a bulk transfer to endpoint `to`: nine of full size and a short one.
 fn bulk_segments(to: u8) -> Vec<Vec<u8>> {
     segments(&gso_packet(to, 9 * usize::from(MSS) + 67))
 }
@@ -153,7 +153,7 @@ fn merged_tcp_segments_do_not_exceed_the_maximum_outer_ip_length() {
 
 #[test]
 fn segment_with_a_bad_checksum_stays_invalid() {
-    // The IPv4 header's checksum, and a byte of the payload.
+    // Corrupts the inner IPv4 header checksum or a payload byte, in the first, a middle and the last segment.
     for (index, offset) in [0, 4, 9].into_iter().flat_map(|index| [(index, 24), (index, 100)]) {
         let (mut link, mut frames) = (Link::new(false), bulk_segments(WITH_GSO));
         frames[index][offset] ^= 1;

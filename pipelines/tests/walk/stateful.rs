@@ -27,7 +27,7 @@ enum Step {
     Rule(u8),
     /// Removes the ACLs, and perhaps the services.
     Clear(bool),
-    /// A new process maps the table, and has or has not read all of its entries yet.
+    /// Simulates a hot restart that adopts the conntrack table. The flag tells whether all entries have been scanned yet.
     TakeOver(bool),
     Wait(u64),
 }
@@ -37,7 +37,7 @@ struct Request {
     is_v6: bool,
     is_tcp: bool,
     source: u16,
-    /// `None` for the VIP.
+    /// The server's port for a direct connection; `None` to connect through the VIP.
     destination: Option<u16>,
 }
 

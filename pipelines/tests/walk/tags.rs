@@ -128,7 +128,7 @@ fn frame_whose_checksum_offset_points_into_a_vlan_tag_is_dropped() {
         let frame = tagged(&tcp(70, 1, 67), 100);
         bench.send_with(VM, &frame, partial_checksum(start, 16)).assert_dropped("bad_offload");
     }
-    // At the top of the range, adding the tag's length overflows. This needs a tagged egress port with offloads.
+    // Adding the tag's length overflows a checksum offset near its maximum. This needs a tagged egress port with offloads.
     bench.send(VM, &tagged(&between(70, 71), 100));
     let mut frame = tcp(1, 2, 60_000);
     frame[..6].copy_from_slice(&mac(70).0);

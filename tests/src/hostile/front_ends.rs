@@ -81,7 +81,7 @@ fn with_daemon<T>(work: impl FnOnce(&dyn Fn() -> Objects) -> T) -> T {
             request_tx.send(()).unwrap();
             replies.recv().unwrap()
         };
-        // The API socket exists after the first reply.
+        // Waits for the daemon to start: its API socket exists once it has answered this first query.
         objects();
         let result = work(&objects);
         drop(request_tx);
@@ -122,7 +122,7 @@ impl Objects {
         }
     }
 
-    /// Checks the objects after a request.
+    /// Checks that the daemon's objects are consistent, and agree with the result of the last request.
     fn check(&self, before: &Self, result: &Result<Effect, String>) {
         let mut used_addresses = BTreeSet::new();
         for (name, (network, addresses)) in &self.endpoints {

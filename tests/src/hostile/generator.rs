@@ -123,7 +123,7 @@ impl Generator {
             3 if !matches!(kind, SegmentKind::Response) => {
                 frame[26..30].copy_from_slice(&OVER_LIMIT_CLIENT)
             }
-            // SCTP ports cannot be remapped, so two connections to one backend clash.
+            // Changes the protocol to SCTP, whose ports NAT cannot remap, so that two connections to one backend clash.
             4 => frame[23] = protocol::SCTP,
             _ => {}
         }

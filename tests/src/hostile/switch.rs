@@ -65,7 +65,7 @@ pub(super) const SPI: Spi = Spi::new(0x6865_6464).unwrap();
 /// A multicast group that has members in the first network.
 pub(super) const GROUP: [u8; 4] = [239, 1, 2, 3];
 
-/// VIPs in the first network. The first has the endpoint of port 0 as its backend, and the others that of port 1.
+/// VIPs in the first network. The backend of the first VIP is the endpoint on port 0; all others use the endpoint on port 1.
 pub(super) const VIPS: [[u8; 4]; 6] = [v4(200), v4(201), v4(202), v4(203), v4(204), v4(205)];
 
 /// A second address of the endpoint of port 0, which has exceeded its connection limit.
@@ -126,7 +126,7 @@ impl TestSwitch {
         let switch = Switch::new(WorkerState::new(Arc::clone(&fdb)), subscriber);
         let (host_ring, host) = RingBuffer::new(3);
 
-        // The only worker needs no handoff ring.
+        // With a single worker, no ring between workers is needed, only the one to the host stack.
         let host_sender = Some(RingSender::new(host_ring, None));
         let rings = Rings { to: vec![None], host: host_sender, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
@@ -508,12 +508,12 @@ fn services() -> Services {
     Services::new(services, [])
 }
 
-/// An IPv4 address of the networks.
+/// The IPv4 address with this last octet in the test networks' subnet.
 const fn v4(host: u8) -> [u8; 4] {
     [10, 0, 9, host]
 }
 
-/// An IPv6 address of the networks.
+/// The IPv6 address with this last byte in the test networks' subnet.
 pub(super) const fn v6(host: u8) -> [u8; 16] {
     [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, host]
 }

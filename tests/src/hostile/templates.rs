@@ -198,14 +198,14 @@ fn egress() -> Vec<Vec<u8>> {
     vec![echo, fragment(0x2000), fragment(0x0020), error]
 }
 
-/// A VXLAN packet of `inner` for this host.
+/// A VXLAN packet to this host that encapsulates the frame `inner`.
 pub(super) fn vxlan(from: [u8; 4], vni: u32, inner: &[u8]) -> Vec<u8> {
     let payload = [&[8, 0, 0, 0][..], &(vni << 8).to_be_bytes(), inner].concat();
     let ip = PacketBuilder::ethernet2(mac(102).0, mac(101).0).ipv4(from, LOCAL_VTEP, 64);
     build(|frame| ip.udp(50_000, 4789).write(frame, &payload))
 }
 
-/// A TCP segment between the endpoint of port 0, at `port`, and a service whose backend is at port 1.
+/// A TCP segment between the client on switch port 0, whose TCP port is `port`, and a service whose backend is on switch port 1.
 pub(super) fn service_segment(port: u16, vip: [u8; 4], kind: SegmentKind) -> Vec<u8> {
     let ethernet = |from: u8, to| PacketBuilder::ethernet2(mac(from).0, to);
     let request = || ethernet(0, GATEWAY.0).ipv4(V4, vip, 64).tcp(port, SERVICE_PORT, 1, 2);

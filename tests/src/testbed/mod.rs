@@ -88,7 +88,7 @@ impl<T> Testbed<T> {
         plan.build(Testbed::empty())
     }
 
-    /// The owner of the namespaces and files.
+    /// The [`Lab`] that owns this test's namespaces and files.
     pub fn lab(&self) -> &Lab {
         &self.lab
     }
@@ -124,7 +124,7 @@ impl Exit {
     }
 }
 
-/// Makes `switch` track the new process in a report of `heddle upgrade --json`. Returns the report.
+/// Points `switch` at the new PID given in the output of `heddle upgrade --json`. Returns the parsed output.
 fn track_upgrade(lab: &Lab, switch: Option<&mut Switch>, report: &str) -> Value {
     let report: Value = serde_json::from_str(report).unwrap();
     let pid = report["pid"].as_u64().unwrap().try_into().unwrap();

@@ -102,8 +102,7 @@ pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String
     service_table("front", json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends }))
 }
 
-/// In place of the plan's TAPs, containers get the device that a container engine would give them: a
-/// veth.
+/// Builds the overlay with veths instead of the plan's default TAPs, because container engines give containers veths.
 impl TopologyPlan for Plan {
     type Topology = Overlay;
 
@@ -145,7 +144,7 @@ impl Testbed<Overlay> {
         self.launch_program(host, &heddle());
     }
 
-    /// Starts a host's heddle with another plan, which the running heddles do not get.
+    /// Starts one host's heddle with a new plan. The other hosts keep their current configuration.
     pub fn launch_with(&mut self, host: usize, plan: Plan) {
         self.topology.set_plan(plan);
         self.launch(host);

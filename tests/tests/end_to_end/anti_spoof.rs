@@ -72,7 +72,7 @@ fn a_docker_container_is_reported_by_its_name() {
     let engine = Engine::start(&bed, 0);
     let key = format!("[host]\nswarm = {:?}\n", engine.socket());
     bed.configure(0, |text| text.replacen("[host]\n", &key, 1));
-    // `[host]` is read only at the start of a process.
+    // Upgrades to apply the change, because `[host]` settings are read only when a process starts.
     bed.upgrade(0);
 
     engine.create_network("--subnet=192.168.57.0/24 --ipv6 --subnet=fd00:57::/64 own");

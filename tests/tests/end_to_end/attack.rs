@@ -10,7 +10,7 @@ use super::bridge::arp_entry;
 
 /// The rate limit of the flooding container. It is low enough for a busy machine to exceed it.
 const LIMIT_PPS: f64 = 500.0;
-/// Packets that a limit admits at once: the minimum burst, and one more.
+/// The number of packets that the rate limiter admits at once: its minimum burst size plus one.
 const BURST: f64 = 65.0;
 
 /// A flood has a bounded cost for other containers, because frames above the limit are dropped before the pipeline.

@@ -130,7 +130,7 @@ fn a_spoofed_source_mac_is_dropped() {
     bed.wait_for_pings("a", "b");
 }
 
-/// The checksum is written after the frame was admitted, so it could rewrite a port that was already checked.
+/// A partial checksum is completed after the frame has passed filtering, so it could overwrite an L4 port that was already checked.
 #[test]
 fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
     let bed = Testbed::start(Plan::pair(""));

@@ -236,7 +236,7 @@ fn a_capture_file_is_complete_after_heddle_stops() {
 
 #[test]
 fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
-    // One worker, so that the order is certain.
+    // A single worker keeps the order of captured frames deterministic.
     let bed = Testbed::start(Plan::pair("").host("workers = [0]"));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let run = |arguments| super::trace::output_during_ping(&bed, arguments, "capturing");

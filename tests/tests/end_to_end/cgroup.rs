@@ -20,7 +20,7 @@ const MOUNT: &str = r#"
     chmod +x in-cgroup
 "#;
 
-/// The name of a cgroup below that of the test. Drop it after its machines, which removes it.
+/// The name of a child of the test's cgroup. Dropping this removes the cgroup, so drop the machines that use it first.
 pub(super) struct Cgroup(String);
 
 impl Cgroup {

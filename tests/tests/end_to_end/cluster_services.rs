@@ -48,7 +48,7 @@ impl Cluster {
         self.bed.on(host).json(&format!("{kind} inspect {name}"))
     }
 
-    /// A connection to a host's published port, and its backend.
+    /// Connects to a host's published port. Returns the stream and the number of the backend that serves it.
     fn connect(&self, host: usize) -> Option<(TcpStream, usize)> {
         let mut stream = connect(self.bed.host(3), (self.bed.host_address(host), 8080)).ok()?;
         let (backend, _) = read_greeting(&mut stream);
@@ -214,7 +214,7 @@ fn a_host_without_endpoints_avoids_backends_behind_a_tunnel_that_never_worked() 
     cluster.block(1, 2, "udp dport 4789");
     cluster.deploy("", 2);
 
-    // No client has used the tunnel.
+    // The blocked tunnel must be detected even though no client has used it.
     wait_until("the tunnel is blocked", || cluster.peer_problem(2, 1).is_string());
     assert_eq!(cluster.backends(2), Some([0].into()));
     assert!(cluster.peer_problem(2, 0).is_null());

@@ -21,7 +21,7 @@ fn config(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
     merged(config, extra_keys)
 }
 
-/// An object with the keys of another, which take precedence.
+/// Merges `extra_keys` into a JSON object, overwriting existing keys.
 pub(super) fn merged(mut object: Value, extra_keys: Value) -> Value {
     object.as_object_mut().unwrap().extend(extra_keys.as_object().unwrap().clone());
     object
@@ -400,7 +400,7 @@ fn the_bandwidth_capability_sets_rate_limits() {
     let pair = Pair { client: limited.netns(), server: peer.netns(), address };
     assert_limited(&pair, Direction::ClientSends, 40);
     assert_limited(&pair, Direction::ServerSends, 80);
-    // The transfers only show that the limits are not too high.
+    // The transfers above only show that the rate limits are not too high, so the configured values are checked too.
     let rates = bed.on(0).ports().into_iter().filter_map(|port| {
         let text = bed.on(0).try_run(&["endpoint", "inspect", &port.name]).ok()?;
         let endpoint: Value = serde_json::from_str(&text).ok()?;

@@ -36,8 +36,8 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let growth = Memory::of(pid).anonymous.saturating_sub(memory.anonymous);
     println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
     assert!(growth < MAX_GROWTH_BYTES, "{growth} bytes more than {memory:?}");
-    // The kernel frees sockets and programs only after a grace period.
-    // The matching sample is the result: a later one can include a periodic check's socket.
+    // The kernel frees sockets and programs only after a grace period. One matching sample is enough: a later one can include the temporary
+    // socket of a periodic check.
     wait_for_eq("the resources are freed", &baseline, || Resources::of(&mut bed, &containers));
     wait_until("the BPF programs and maps are freed", || {
         let counts = bpf.remaining();

@@ -183,7 +183,7 @@ fn newly_enabled_device_queues_are_served() {
             });
             // Both ends briefly lose their carrier, which can drop an ARP request.
             wait_for_traffic(&bed);
-            // With 17 flows, some use the last queue.
+            // Uses 17 flows, so that some of them hash to the last queue.
             let lost = [(); 17].map(|()| bed.ping("b", "a", Family::V4).lost());
             assert_eq!(lost, [0; 17], "{kind:?}, {queues}");
         }

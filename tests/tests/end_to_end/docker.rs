@@ -370,7 +370,7 @@ fn fifty_containers_are_started_and_removed_concurrently() {
     let mut calls = engine.proxy().take_completed();
     calls.sort();
     let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].duration);
-    // The engine used all cores during that measurement, so a single start is measured too.
+    // The concurrent starts saturated all cores, so the plugin call latency of a single container start is measured too.
     engine.container("late", "web", &[], &SLEEP);
     let slowest_call = engine.proxy().take_completed().into_iter().max().unwrap();
     println!(

@@ -100,7 +100,7 @@ fn check_separate_networks(hosts: &[Machine; 2]) {
     assert_contains(&String::from_utf8_lossy(&report), "--subnet 10.74.0.0/24 --ip-range");
 }
 
-/// The workaround that the README gives. It needs Engine 28.
+/// Checks the README's workaround that makes `docker port` list published ports. It needs Docker Engine 28.
 fn check_docker_port(host: &Machine) {
     if !host.try_run("docker network connect --help | grep gw-priority").status.success() {
         return;

@@ -70,7 +70,7 @@ fn kill_during_each_call(
     assert_ne!(before, after);
     run_step(engine, undo);
     let mut kills = 0;
-    // In the short form, each call gets one kill point.
+    // The short test variant uses one kill point per plugin call; the full variant uses all of them.
     for round in 0..short_or_full(1, KILL_POINTS.len()) {
         for calls in 0.. {
             let point = KILL_POINTS[(round + calls) % KILL_POINTS.len()];

@@ -50,7 +50,7 @@ struct DoctorSetup {
     bed: Testbed<Overlay>,
     directory: TempDir,
     program: PathBuf,
-    /// The command that `heddle` runs under.
+    /// A wrapper command, such as `setpriv`, that is put before `heddle` on the command line.
     prefix: &'static str,
     has_file: bool,
 }
@@ -206,7 +206,7 @@ fn a_blocked_cluster_port_is_reported() {
 #[test]
 fn a_path_mtu_black_hole_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).routed());
-    // A black hole: one byte too small, and no ICMP error reports it.
+    // Creates a PMTU black hole: the path MTU is one byte too small, and no ICMP error is sent.
     setup.bed.wire().router(1).unwrap().block("forward", "meta length > 1499");
     let expected = [("mtu host-2", Failed), ("vxlan host-2", Passed)];
     setup.wait_for(&expected);

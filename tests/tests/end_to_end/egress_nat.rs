@@ -51,13 +51,13 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
 
 pub(crate) const HTTP_PORT: u16 = 8067;
 
-/// Opens connections to one server until all source ports have been reused. The server closes each, so it keeps it in
-/// TIME_WAIT for a minute. It must see the client as `source`.
+/// Opens connections to one server until all source ports have been reused. The server closes first, so each connection stays in TIME_WAIT
+/// there for a minute. The server must see the client address `source`.
 pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [source, address]: [IpAddr; 2]) {
     let server = Server::start(remote, HTTP_PORT, "there").unwrap();
     wait_for_server(client, (address, HTTP_PORT));
     let clients = Clients::start(client, source, (address, HTTP_PORT).into(), 2).unwrap();
-    // The timeout bounds a stall, and not the rate.
+    // The timeout applies per 1,000 connections, so it detects a stall without requiring a high overall rate.
     for sent in (1_000..=20_000).step_by(1_000) {
         let outcome = within("more connections are made", TIMEOUT * 3, || {
             Some(clients.outcome()).filter(|outcome| outcome.sent() > sent || outcome.failed > 0)
@@ -161,7 +161,7 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let run = || Switch::start(&lab, bed.host(), &heddle(), &text).unwrap();
     let api = Client::new(lab.directory().join("api.sock"));
     for _ in 0..2 {
-        // After a restart, the second heddle must not take the first one's device for its own.
+        // After a restart, the second heddle must not mistake the first one's egress device for its own.
         let second = run();
         assert_eq!(nat_table(&bed), before);
         drop(second);

@@ -78,7 +78,7 @@ fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
     }
 }
 
-/// Returns once the host has acknowledged the change.
+/// Reloads a host with an edited configuration, and returns once the host has acknowledged the change.
 fn reload(bed: &mut Testbed<Overlay>, host: usize, edit: impl FnOnce(String) -> String) {
     bed.configure(host, edit);
     bed.on(host).run("reload");

@@ -4,7 +4,7 @@ use tests::prelude::*;
 
 const HOST: &str = "198.51.100.1";
 const OUTSIDE: [&str; 2] = ["198.51.100.2", "2001:db8:67::2"];
-/// The names that heddle's allow rules and zones have for its devices.
+/// The names of heddle's devices as they appear in its firewall allow rules and firewalld zones.
 const DEVICES: [&str; 2] = ["br-hd-+", "heddle-out"];
 const PORT: u16 = 6767;
 const PUBLISHED_PORT: u16 = 8067;
@@ -73,7 +73,7 @@ fn log_lines(bed: &Testbed, text: &str) -> Vec<String> {
     bed.log().lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
 }
 
-/// Whether `heddle explain` lets a connection to an address pass, and its text.
+/// Whether `heddle explain` reports that a connection to `address` is allowed, and the text of its explanation.
 fn explain(bed: &Testbed, address: &str) -> (bool, String) {
     let server = SocketAddr::new(address.parse().unwrap(), PORT).to_string();
     let explanation = bed.json(&["explain", "--json", "tcp", "a", &server]);

@@ -13,7 +13,7 @@ const FRAMES_PER_CHECK: usize = 4_099;
 #[test]
 fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
     let (mut generator, mut switch) = (Generator::new(67), TestSwitch::new());
-    // One million frames would not fill the connection table.
+    // The default is several million frames, because one million would not fill the conntrack table.
     let total = env_number("HOSTILE_FRAMES", short_or_full(3_000_000, 10_000_000));
     let (mut inputs, mut frame_count) = (Vec::new(), 0);
     while frame_count < total {
@@ -38,8 +38,8 @@ fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
 /// Asserts that every reachable drop reason has occurred. Frames that all fail the first check would test nothing after
 /// it.
 fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
-    // This setup has no other workers, failing or limited devices, device queues or host stack. It sends fewer than
-    // 2^32 packets, removes no backend and delays no reply.
+    // Drop reasons that cannot occur here: this setup has no other workers, failing or limited devices, device queues or host stack. It
+    // sends fewer than 2^32 packets, removes no backend and delays no reply.
     let unreachable_reasons = [
         engine_drops::HANDOFF_FULL,
         engine_drops::PORT_FAILED,

@@ -19,7 +19,7 @@ fn iperf3_completes_tcp_transfers() {
 #[test]
 fn iperf3_loses_no_udp_datagram_at_20_mbps() {
     let bed = Testbed::start(Plan::pair(""));
-    // The server's socket holds the whole run, if the kernel allows such a buffer.
+    // Sizes the server's socket buffer to hold all datagrams of the run, as far as the kernel's limits allow.
     let limit = |name| -> u32 {
         let text = fs::read_to_string(format!("/proc/sys/net/core/{name}"));
         text.unwrap().trim().parse().unwrap()

@@ -54,7 +54,7 @@ fn a_limit_that_is_raised_or_removed_no_longer_applies() {
         bed.reload(slow_plan());
         bed.reload(fast_plan);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
-            // The old limit would need a minute.
+            // At the old limit of 1 Mbit/s, this transfer would take a minute.
             let elapsed = timed_transfer(&bed.pair("a", "b", Family::V4), direction, 60);
             assert!(elapsed < Duration::from_secs(30), "{direction:?}: {elapsed:?}");
         }

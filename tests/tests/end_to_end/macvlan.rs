@@ -45,7 +45,7 @@ fn check_reachability(kind: Kind) -> Testbed {
     let (bed, lan_host) = start(kind, "af_packet");
     wait_for_filters(&bed, true);
     let (host, endpoint) = (bed.host().netns(), bed.netns("a"));
-    // Otherwise the host also receives the LAN's broadcasts on the NIC itself.
+    // Enables reverse path filtering; without it the host would also receive the LAN's broadcasts on the NIC itself.
     bed.host().sh(&format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
     check_broadcasts(&[host, endpoint, lan_host.netns()]);
     [host, endpoint].into_iter().for_each(|netns| serve(netns, PORT, 0));

@@ -221,7 +221,7 @@ fn hosts_without_group_members_receive_no_multicast() {
     }
 }
 
-/// The first host drops what its container sends to the group, and the second receives none of it.
+/// Checks that the first host drops its container's multicast to a group without members, so that none reaches the second host.
 fn check_flood_without_members(bed: &Testbed<Overlay>, family: Family) {
     let before = underlay_rx_bytes(bed, 1);
     overlay_member(bed, 0, family).flood(None);

@@ -41,7 +41,7 @@ fn hosts_reach_containers_and_vips_on_any_host() {
     for encryption in [None, Some(Encryption::Agreed)] {
         let mut bed = start(encryption, "");
         if encryption.is_some() {
-            // Only ESP passes.
+            // Drops cleartext VXLAN, so that only ESP passes between the hosts.
             let rules = format!(
                 "add table netdev wire; add chain netdev wire in {{ type filter hook ingress device {DEVICE} priority 0; }}
                  add rule netdev wire in udp dport 4789 drop"

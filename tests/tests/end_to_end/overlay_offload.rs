@@ -137,7 +137,7 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
 fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
     const SENT: u64 = 20_000;
     let mut bed = start(plan(Family::V4, HostKind::Kernel));
-    // This resolves the addresses, and leaves no flow for UDP.
+    // A TCP connection resolves the neighbours without creating an offloaded UDP flow.
     drop(connect(&bed, Family::V4));
     let pid = bed.switch(0).pid();
     let target = (bed.plan().addresses(0)[0], ECHO_PORT);

@@ -8,7 +8,7 @@ use tests::raw::{CUSTOMER, Tag, test_frame};
 /// A VLAN ID, with the names of heddle's container and of Open vSwitch's.
 type Vlan = (u16, &'static str, &'static str);
 
-/// In the order of the plan's networks.
+/// The VLANs under test, in the order of the plan's networks.
 pub(super) const VLANS: [Vlan; 3] =
     [(1, "native", "peer1"), (10, "ten", "peer10"), (20, "twenty", "peer20")];
 
@@ -79,7 +79,7 @@ pub(super) fn start_ovs(
     (ovs, peers)
 }
 
-/// Each VLAN's port of heddle, with the paths from it to the container behind Open vSwitch.
+/// For each VLAN, heddle's port name and the client-server pairs from that port to the container behind Open vSwitch.
 pub(super) fn pairs<'a>(
     bed: &'a Testbed,
     peers: &'a [Container],
@@ -122,7 +122,7 @@ fn is_in_vlan(socket: Option<u16>, vid: u16) -> bool {
 /// The prefix of the source MACs of the flooded frames.
 const MAC_PREFIX: [u8; 4] = [2, 0x67, 0, 3];
 
-/// A sender's broadcast in a VLAN, as a container in the VLAN `to` sees it. `None` is a trunk.
+/// A sender's broadcast frame in VLAN `vid`, as a receiver in VLAN `to` sees it. `to` is `None` for a receiver on a trunk.
 fn broadcast_frame(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
     let [case, vid_byte] = [sender.to_le_bytes()[0], vid.to_le_bytes()[0]];
     let [a, b, c, d] = MAC_PREFIX;

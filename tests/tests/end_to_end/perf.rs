@@ -140,7 +140,7 @@ fn selected_application_rows_are_measured_in_pairs_and_charted() {
     arguments.extend(["--report", directory.path().to_str().unwrap()]);
     arguments.extend(rows.iter().flat_map(|row| ["--rows", row]));
     let report = document(&arguments[..]);
-    // Each row has heddle's and the kernel's figure, and each arrangement of hosts its idle CPU.
+    // Three measurements per row: heddle's, the kernel's, and the idle CPU use of that row's topology.
     assert_eq!(report.figures.len(), 3 * rows.len(), "{report}");
     for (figures, row) in report.figures.chunks(3).zip(rows) {
         for figure in &figures[..2] {

@@ -52,7 +52,7 @@ impl Podman {
         let podman = Self { bed: Testbed::lan(), cgroup: Cgroup::new(), driver };
         podman.cgroup.mount(podman.host());
         podman.run(&format!("root='{root}'\n{INSTALL}"));
-        // netavark would ask the stand-in for systemd to start its DNS server.
+        // Fakes systemd only for heddle's driver: with the bridge driver, netavark would try to start its DNS server through the fake.
         if driver == "heddle" {
             podman.run(SYSTEMD);
         }

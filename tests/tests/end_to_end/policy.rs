@@ -6,7 +6,7 @@ use tests::raw::Frame;
 /// How long to wait for a connection that must be denied.
 const DENY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Mirrored copies reach the probe regardless of its ACL.
+/// The ACL of the port `probe`, the mirror destination. Mirrored copies reach that port regardless of its ACL.
 const PROBE_ACL: &str = "acl = [\"allow icmp from b\", \"allow any to b\"]";
 
 fn plan(acl: &str) -> Plan {

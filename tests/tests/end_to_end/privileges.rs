@@ -46,7 +46,7 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
         assert_eq!(capabilities(status, "CapBnd") & UNUSED_CAPS, 0, "{name}");
         let sets = ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
         if name == "firewall" {
-            // It runs iptables, which would inherit a seccomp filter.
+            // The firewall thread has no seccomp filter, because the iptables processes that it spawns would inherit one.
             assert_eq!(sets.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {sets:x?}");
             continue;
         }

@@ -194,7 +194,8 @@ fn traceroute_ends_at_the_service() {
         for method in ["-T", "-U"] {
             for port in [&*published, &*without_backends] {
                 let hops = hops(&client, &[method, "-p", port], ingress);
-                // The host's kernel forwards, as it does to a Linux bridge.
+                // Without `direct_return`, the host's kernel routes the packet, as it would to a Linux bridge, so the address appears as
+                // two hops.
                 let host = vec![&*text; if path.contains("direct_return") { 1 } else { 2 }];
                 assert_eq!(hops, [&routers[..], &host].concat(), "{method} to port {port}, {path}");
             }
@@ -222,7 +223,7 @@ fn a_published_port_without_backends_refuses_connections() {
             let connect_errors = connection_errors(&client, (ingress, HOST_MODE_PORT).into());
             assert_eq!(connect_errors, refusals, "by {ingress}");
         }
-        // The first host still lists the backend, which serves connections until it has drained.
+        // Removes the backend on the second host only. The first host still lists it, and it serves connections until it has drained.
         let table = |backends| service("frontend", &tcp_and_udp(PORT), backends);
         let backends = [backend(1, family)];
         bed.reconfigure(1, |text| {
@@ -307,7 +308,7 @@ fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
 #[test]
 fn backends_without_a_default_route_answer_clients_outside() {
     let (bed, client) = start(plan().with_network(INTERNAL));
-    // It also works with strict reverse path filtering in the backends (RFC 3704, 2.2).
+    // Published ports must also work with strict reverse path filtering in the backends (RFC 3704, 2.2).
     for host in [0, 1] {
         bed.container(host).set_sysctl("ipv4/conf/all/rp_filter", "1");
         bed.host(host).exec("ip link set lo up");

@@ -101,7 +101,7 @@ fn connect(host: &Container, outside: &Container) {
     outside.change_link(WIRE, Netlink::set_up);
 }
 
-/// The tables of a host with two containers, and peers that do not exist.
+/// The TOML configuration of a host with two containers and with peers that are configured but do not exist.
 fn configuration(containers: [&Container; 2], peers: usize, remotes: usize) -> String {
     let mut text = format!(
         "[underlay]\ndevice = \"{WIRE}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\

@@ -79,7 +79,7 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
         });
         bed.wait_until_running();
     };
-    // For offload the parent gets a `clsact` qdisc, and the kernel drops what it sends meanwhile.
+    // Flow offload adds a `clsact` qdisc to the parent, and the kernel drops outgoing packets while it does so.
     if kind == Kind::VethPacket && mode.starts_with("af_packet") {
         session.while_paused(launch);
     } else {

@@ -200,7 +200,7 @@ impl ArpProbes {
         Self { neighbor: Raw::open(bed.container(1), DEVICE), count: 0 }
     }
 
-    /// Makes the client's kernel send probes now, because it does not in a short run.
+    /// Forces the client's kernel to send ARP probes now; a short run would end before it sent any by itself.
     fn trigger(bed: &Testbed<Overlay>) {
         let entry = format!("{TRANSIENT_ENDPOINT_IP} lladdr {TRANSIENT_ENDPOINT_MAC} dev {DEVICE}");
         bed.container(0).exec(&format!("ip neighbour replace {entry} nud probe"));
@@ -227,6 +227,6 @@ fn assert_expected_drops(before: &BTreeMap<String, u64>, host: &Client, counted_
     assert!(new_drops.keys().all(|reason| is_expected(reason)), "{new_drops:?}");
 }
 
-/// A kernel sends on a new device before its port is in a network, sends to groups without other members, and probes
-/// the VIPs of removed services.
+/// Harmless drop reasons: a container's kernel sends on a new device before its port is in a network, sends to groups without other
+/// members, and probes the VIPs of removed services.
 const EXPECTED_DROPS: [&str; 3] = ["no_network", "no_receiver", "no_route"];

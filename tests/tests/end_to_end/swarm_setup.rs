@@ -7,7 +7,7 @@ use super::tutorial::{run_section, section};
 const HOSTS: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const HEADING: &str = "With Docker";
-/// A task counts as running once it listens.
+/// Docker health check flags, with which a task counts as running only once its server listens.
 const HEALTH: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
 
 #[test]

@@ -15,7 +15,7 @@ use super::ovs::{BYTES, VLANS, pairs, start_ovs};
 /// The device behind a Linux bridge, like that of a virtual machine.
 const BRIDGED_DEVICE: &str = "vm0";
 
-/// One endpoint of each kind. Either all are trunks, or the first three are in one VLAN each.
+/// One endpoint of each port kind. Depending on the test, all are trunk ports, or the first three are access ports in one VLAN each.
 const ENDPOINTS: [(&str, Kind); 5] = [
     ("tap", Kind::Tap),
     ("packet", Kind::VethPacket),

@@ -86,7 +86,7 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     stop_without_loss(flow);
 }
 
-/// The old process has to resume forwarding.
+/// When the new process crashes, the old process must resume forwarding.
 #[test]
 fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
     let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
@@ -246,7 +246,7 @@ fn assert_unique_nonces(capture: Repeater<Vec<Vec<u8>>>) {
     assert!(nonces.len() > 1000 && reused_nonces == 0, "{reused_nonces} of {}", nonces.len());
 }
 
-/// There are 100,000 connections in the long form, some of which are open TCP streams.
+/// The full test variant has 100,000 connections, some of which are open TCP streams.
 #[test]
 fn connections_to_a_service_survive_an_upgrade() {
     let plan = Plan::new().network("web", "").port("server", "").port("x", "").port("y", "");
@@ -355,7 +355,7 @@ fn nonce(frame: &[u8]) -> Option<([u8; 4], [u8; 8])> {
     Some((esp[..4].try_into().ok()?, esp[8..].try_into().ok()?))
 }
 
-/// Opens a third of `total` UDP flows to a service, so four calls exceed `total`. The rate is low enough not to overflow a queue.
+/// Opens `total / 3` UDP flows to a service, so that four calls exceed `total`. Sending is paced so that no queue overflows.
 fn open_udp_flows(source: IpAddr, service: SocketAddr, total: u64) {
     for port in (1 << 14..).take(usize::try_from(total / 3).unwrap()) {
         let Ok(socket) = UdpSocket::bind((source, port)) else { continue };

@@ -103,7 +103,7 @@ fn check_tcp(bed: &Testbed) {
     }
 }
 
-/// A TAP whose queues the test reads, in a namespace whose kernel sends into it.
+/// A TAP device in a container. The container's kernel transmits on it, and the test reads its queues.
 struct TapSide<'a> {
     container: &'a Container,
     queues: Vec<OwnedFd>,

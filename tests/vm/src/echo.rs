@@ -56,7 +56,7 @@ impl Client {
         let sent = contents(writer.local_addr()?, bytes);
         let mut received = Vec::with_capacity(bytes);
         thread::scope(|scope| {
-            // If writing fails, reading does too.
+            // A write error can be ignored, because the read then fails too.
             scope.spawn(|| writer.write_all(&sent));
             (&mut self.0).take(bytes as u64).read_to_end(&mut received).map_err(|error| {
                 self.0.get_ref().shutdown(Shutdown::Both).ok();
@@ -70,7 +70,7 @@ impl Client {
     }
 }
 
-/// Contents that differ between connections and don't repeat within one.
+/// A pseudo-random payload that differs between connections and does not repeat within one.
 fn contents(client: SocketAddr, bytes: usize) -> Vec<u8> {
     let mut hasher = DefaultHasher::new();
     client.hash(&mut hasher);

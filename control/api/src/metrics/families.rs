@@ -28,7 +28,7 @@ const DNS_COUNTERS: [DnsCounter; 9] = [
     ("dns_strange_answers_total", "Upstream responses that matched no query.", |q| q.strange),
 ];
 
-/// Formats a snapshot.
+/// Formats a metrics snapshot in the Prometheus text format.
 pub(super) fn page(snapshot: &MetricsSnapshot) -> String {
     let mut page = Page::default();
     write_host(&mut page, snapshot);

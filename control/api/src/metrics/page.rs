@@ -5,7 +5,7 @@ use std::fmt::{Display, Write};
 /// A label and its value.
 pub(super) type Label<'t> = (&'static str, &'t str);
 
-/// A page that is being written.
+/// The Prometheus text of one scrape response, while it is being built.
 #[derive(Debug, Default)]
 pub(super) struct Page(String);
 

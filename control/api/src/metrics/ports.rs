@@ -58,7 +58,7 @@ pub(super) fn read<'p>(
     sums.get_or_insert_default().update(ports)
 }
 
-/// A port's counters. The underlay has the XDP series in every I/O mode, since its mode can change.
+/// A port's counters. The underlay always reports XDP counters, even without AF_XDP, because its I/O backend can change.
 fn port_counts(port: &Port) -> Counts {
     let mut counts = of_port(port);
     if matches!(port.owner, Owner::Underlay(_)) {

@@ -126,7 +126,7 @@ impl MetricsSnapshot {
         self.sas = self.limited_rows("sas", sas::all(switch), |sa| sa);
         self.keys =
             self.limited_rows("keys", keys::View::of(daemon).peers.into_iter(), |peer| peer);
-        // A service has as many series as it has backends.
+        // Each backend of a service is one series, so backends are what counts against the limit.
         let mut remaining_series = MAX_OBJECTS_PER_KIND;
         let is_within_limit = |service: &&Arc<model::Service>| {
             let has_room = remaining_series > 0;

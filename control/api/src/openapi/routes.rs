@@ -59,7 +59,7 @@ fn object_routes(kind: Kind) -> Vec<Operation> {
     let (list_path, item_path) = (format!("/v1/{segment}"), format!("/v1/{segment}/{{name}}"));
     let object = || component(&kind.to_string());
     let mut new_object = kind.schema().to_json();
-    // In the API, a remote needs a name for its path.
+    // The API addresses a remote endpoint by name, so its schema must require `name`.
     if let (Kind::Remote, Some(required)) = (kind, new_object["required"].as_array_mut()) {
         required.push("name".into());
     }

@@ -17,7 +17,7 @@ pub(super) fn components() -> Map<String, Value> {
     topics.into_iter().chain(kinds).chain([("Refusal".to_owned(), error_body())]).collect()
 }
 
-/// A reference to the component of a topic or a kind of object.
+/// A `$ref` to the shared schema of a `show` topic or of a kind of object.
 pub(super) fn component(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{}", capitalise(name)) })
 }
@@ -66,7 +66,7 @@ fn error_body() -> Value {
     })
 }
 
-/// An object in a response: its keys and its origin.
+/// The schema of an object in a response: its configuration keys and its origin.
 fn object_schema(table: &Schema) -> Value {
     let mut json = table.to_json();
     json["properties"]["origin"] = json!({

@@ -154,7 +154,7 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
     };
     let uplink = |row| Port { origin: "network".to_owned(), kind: "uplink".to_owned(), ..row };
     match &port.owner {
-        // The port of a Linux bridge.
+        // This endpoint is heddle's port in a Linux bridge.
         Owner::Endpoint(endpoint) if row.name != endpoint.spec.name => {
             uplink(Port { mac: endpoint.mac.to_string(), ..row })
         }

@@ -16,7 +16,7 @@ use switch::{Health, Switch};
 use super::ports::origin;
 use super::table::{Table, or_dash};
 
-/// The most ports of a range that are checked for a local program.
+/// Maximum number of ports in a published range that are checked for a conflict with a local program.
 const MAX_CHECKED_PORTS: usize = 128;
 /// A placeholder listener, so that a service without ports still gets rows.
 const NO_PORT: service::Listener =
@@ -210,11 +210,11 @@ impl Backend {
     }
 }
 
-/// The state from which the rows are built.
+/// The switch state from which the rows of `show services` are built.
 struct ViewBuilder<'s> {
     switch: &'s Switch,
     model: &'s Model,
-    /// Since the Unix epoch.
+    /// The current time since the Unix epoch.
     now: Duration,
 }
 
@@ -261,7 +261,7 @@ impl ViewBuilder<'_> {
             let Some(published) = port.published else { continue };
             let bind_address = published.address.as_ref().map(std::slice::from_ref);
             for &ip in bind_address.unwrap_or(&host_addresses) {
-                // The proxy serves an IP version that the network lacks from the other one.
+                // If the network lacks this address's IP version, the userland proxy relays to backends of the other version.
                 let v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
                 let address = published.port.map(|port| SocketAddr::new(ip, port));
                 rows.push(listener(port, v4, address, Some(published)));

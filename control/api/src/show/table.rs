@@ -26,7 +26,7 @@ pub struct Table {
     empty_text: &'static str,
 }
 
-/// Builds a table column by column: each method takes a heading, and the cell of an item.
+/// Builds a table column by column. Each method takes a heading and a function that computes an item's cell.
 pub(super) struct TableBuilder<T> {
     items: Vec<T>,
     table: Table,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::Topic;
 use super::workers::ratio;
 
-/// A row for each of `changes`: `base` with those keys replaced.
+/// Builds one JSON row per element of `changes`: a copy of `base` in which that element's keys are overridden.
 fn rows<const N: usize>(base: Value, changes: [Value; N]) -> Value {
     let row = |change: Value| {
         let mut row = base.as_object().unwrap().clone();

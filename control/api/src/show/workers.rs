@@ -96,8 +96,7 @@ impl View {
     }
 }
 
-/// `part / whole` rounded to four decimals, which is all the precision it has; zero if `whole` is
-/// zero.
+/// `part / whole`, rounded to four decimals since further digits are noise; zero if `whole` is zero.
 #[expect(clippy::cast_precision_loss, reason = "the ratio is rounded far above that error")]
 pub(super) fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { (part as f64 / whole as f64 * 1e4).round() / 1e4 }

@@ -115,7 +115,7 @@ fn disable_dumps() -> io::Result<()> {
 /// Locks all current and future pages into memory when they are first touched.
 fn lock_memory() -> io::Result<()> {
     let limit = getrlimit(Resource::Memlock);
-    // Under a finite limit, later allocations could fail. With a limit of zero, `mlockall` fails at
+    // With a finite `RLIMIT_MEMLOCK`, locking future pages could make later allocations fail. With a limit of zero, `mlockall` fails at
     // once unless the process may exceed the limit.
     let is_limited = limit.current.is_some();
     if is_limited {
@@ -131,7 +131,7 @@ fn lock_memory() -> io::Result<()> {
 /// Drops all capabilities except `allowed`, for the calling thread and the threads that it starts.
 fn retain_capabilities(allowed: CapabilitySet) -> io::Result<()> {
     for (_, capability) in allowed.complement().iter_names() {
-        // Older kernels don't know all capabilities.
+        // Querying a capability that an older kernel does not have fails, and that capability is skipped.
         if capability_is_in_bounding_set(capability).unwrap_or(false) {
             match remove_capability_from_bounding_set(capability) {
                 // Without `CAP_SETPCAP` the thread is already restricted, and can't regain

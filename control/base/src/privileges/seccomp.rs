@@ -17,7 +17,7 @@ use super::SandboxProfile;
 
 type Rules = BTreeMap<i64, Vec<SeccompRule>>;
 
-/// Memory, time, synchronisation, and thread or process exit.
+/// The system calls for memory, time, synchronisation, and thread or process exit.
 const BASIC_CALLS: &[c_long] = &[
     libc::SYS_brk,
     libc::SYS_munmap,
@@ -51,7 +51,7 @@ const BASIC_CALLS: &[c_long] = &[
     libc::SYS_exit_group,
 ];
 
-/// I/O on file descriptors that are already open.
+/// The system calls for I/O on file descriptors that are already open.
 const IO_CALLS: &[c_long] = &[
     libc::SYS_read,
     libc::SYS_readv,
@@ -98,7 +98,7 @@ const SOCKET_CALLS: &[c_long] = &[
     libc::SYS_ioctl,
 ];
 
-/// File and thread calls. Name lookups need them too: the system resolver runs on other threads.
+/// The system calls for opening files and starting threads. DNS lookups need them too: the system resolver runs on other threads.
 const FILE_AND_THREAD_CALLS: &[c_long] = &[
     libc::SYS_socket,
     libc::SYS_socketpair,
@@ -215,7 +215,7 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
         rules.extend(allow_all(&[FILE_AND_THREAD_CALLS]));
     } else {
         rules.extend(allow_all(&[FAILING_CALLS]));
-        // With two filters, the stricter action wins.
+        // The kernel evaluates both of the installed filters, and applies the stricter action.
         install(allow_all(&[FAILING_CALLS]), Errno(libc::EACCES.unsigned_abs()), Allow)?;
     }
     install(rules, Allow, Trap)

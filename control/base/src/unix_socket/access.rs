@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 const ADMIN_GROUP: &str = "heddle";
 const VIEWER_GROUP: &str = "heddle-view";
 
-/// What a client may do. Each role includes the rights of those before it.
+/// The access level of an API client. Each role includes the rights of the roles listed before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// No access.

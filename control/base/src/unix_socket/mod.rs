@@ -39,7 +39,7 @@ pub enum SocketError {
     /// A system call failed.
     #[error("cannot {operation} {}: {source}", path.display())]
     System {
-        /// The operation, as a verb.
+        /// The operation that failed, as a verb phrase for the error message, such as "listen on".
         operation: &'static str,
         /// The socket or its directory.
         path: PathBuf,
@@ -54,8 +54,8 @@ const SOCKET_MODE: u32 = 0o660;
 const DIRECTORY_MODE: u32 = 0o755;
 
 impl Socket {
-    /// Listens on `path`, creating its directory if necessary and replacing a stale socket.
-    /// `clients` may connect too.
+    /// Listens on `path`, creating its directory if necessary and replacing a stale socket. The users and groups in `clients` get access in
+    /// addition to the owner.
     pub fn bind(path: &Path, clients: Option<&AllowedClients>) -> Result<Self, SocketError> {
         if let Some(directory) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             let mut builder = fs::DirBuilder::new();
@@ -76,8 +76,8 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Uses systemd's socket for `path` if there is one, whose path is then not removed on drop.
-    /// Otherwise binds it.
+    /// Uses the socket that systemd has passed for `path`, if any, and otherwise binds `path`. The file of a socket from systemd is not
+    /// removed on drop.
     pub fn open(path: &Path) -> Result<Self, SocketError> {
         match socket_activation::listener(path) {
             Some(listener) => Self::taken_over(Path::new(""), listener),
@@ -114,7 +114,7 @@ impl Socket {
 
     /// Closes the socket without removing its path, which the new process now serves.
     pub fn leave(mut self) {
-        // Removing an empty path fails harmlessly.
+        // `Drop` removes the file at `self.path`, so an empty path keeps the socket file in place.
         self.path = PathBuf::new();
     }
 

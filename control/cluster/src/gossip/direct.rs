@@ -14,7 +14,7 @@ use crate::HostId;
 /// their own: the failure detector runs at least once per SWIM probe.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A path is broken when so many probes in a row have had no reply.
+/// A direct path is declared broken after this many consecutive unanswered probes.
 const MAX_MISSED_PROBES: u8 = 5;
 
 #[derive(Debug, Default)]

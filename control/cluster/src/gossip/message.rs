@@ -40,7 +40,7 @@ impl GossipId {
 impl Identity for GossipId {
     type Addr = HostId;
 
-    /// A host that was declared dead returns with the next boot epoch.
+    /// Returns this host's new identity after it was declared dead: the same host ID with the next boot epoch.
     fn renew(&self) -> Option<Self> {
         let boot_epoch = self.boot_epoch.get().checked_add(1)?;
         Some(Self::new(self.host(), boot_epoch))
@@ -101,7 +101,7 @@ const INDIRECT_PING: MessageKind = 3;
 const INDIRECT_ACK: MessageKind = 4;
 const FORWARDED_ACK: MessageKind = 5;
 const GOSSIP: MessageKind = 6;
-/// Only announces the sender's identity.
+/// A hello message, which only announces the sender's identity.
 const HELLO: MessageKind = 7;
 
 const STATE_ALIVE: u8 = 0;
@@ -220,7 +220,7 @@ impl Codec<GossipId> for GossipCodec {
             Message::IndirectAck { target, probe_number } => (INDIRECT_ACK, probe_number, target),
             Message::ForwardedAck { origin, probe_number } => (FORWARDED_ACK, probe_number, origin),
             Message::Gossip => (GOSSIP, 0, dst),
-            // The other types are unused, because the managers decide membership.
+            // `foca`'s other message types manage membership, which is the managers' job here, so they are sent as plain hello messages.
             _ => (HELLO, 0, dst),
         };
         let hello = MessageHeader::hello(src, src_incarnation, dst);

@@ -44,7 +44,7 @@ use direct::PathChecks;
 use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval for a host that [probes slowly](Detector::set_slow_probing).
+/// The probe interval of a host on which [slow probing](Detector::set_slow_probing) is enabled.
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// With at least this many peers, all alive, a probe is delayed by up to [`MAX_PROBE_DEFERRAL`] so that it can be sent when an
 /// incoming probe wakes the thread anyway. That halves the wake-ups, and delays failure detection by 0.15 s on average.
@@ -53,7 +53,7 @@ const MAX_PROBE_DEFERRAL: Duration = Duration::from_millis(200);
 const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(60);
 /// How many hosts probe indirectly, and how many receive each round of gossip.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(5).expect("it is not zero");
-/// How long a host may be suspect. One that stalls for two seconds still has time to refute.
+/// How long a host stays suspect before it is declared dead. A host that stalls for two seconds can still refute the suspicion.
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(2_800);
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
 /// How often each host forwards an update: enough to reach all of 1,000 hosts.
@@ -63,7 +63,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 1_160;
 /// The interval between rounds of hello messages to unresponsive hosts. Each round covers a fraction of these hosts.
 const HELLO_INTERVAL: Duration = Duration::from_millis(200);
 const HELLO_ROUNDS: usize = 10;
-/// A timer that fires later than this means that this host has stalled.
+/// If a timer fires more than this late, this host is considered to have stalled.
 const MAX_TIMER_LAG: Duration = Duration::from_millis(50);
 
 /// The state of a host according to the failure detector.
@@ -178,7 +178,7 @@ impl Detector {
     /// A failure detector without members. `boot_epoch` should be higher than at the previous start; otherwise other hosts correct it.
     pub(crate) fn new(host: HostId, boot_epoch: u64, now: Duration) -> Self {
         Self {
-            // Zero stands for an unknown boot epoch.
+            // Boot epoch zero is reserved to mean "unknown".
             foca: Foca::new(
                 GossipId::new(host, boot_epoch.max(1)),
                 swim_config(),
@@ -245,7 +245,7 @@ impl Detector {
             let is_dead = sender.liveness == Liveness::Dead && sender.id == header.from;
             let state = header.state.to_member(local_id).map_err(|_| Rejection::Malformed)?;
             let is_suspected = state.state() != State::Alive;
-            // Older suspicions are already refuted, and need no further gossip.
+            // A suspicion with an older incarnation number is already refuted, and needs no further gossip.
             let incarnation = self.runtime.incarnation;
             if header.state.is_unrefuted(incarnation) {
                 self.refute(state);
@@ -292,12 +292,12 @@ impl Detector {
 
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
         self.advance_clock(now);
-        // A host whose probe went unanswered may itself be cut off, and then has to probe all others.
+        // Slow probing stops after an unanswered probe: this host may itself be partitioned, and must then probe all other hosts.
         self.runtime.probes_slowly =
             self.may_probe_slowly && self.is_stable && self.acked_by.is_some();
         while let Some(timer) = self.runtime.pop_expired_timer() {
             self.acked_by.take_if(|_| matches!(timer, Timer::ProbeRandomMember(_)));
-            // The errors mean that a timer was late, or concerns a removed host.
+            // Errors are ignored: they only mean that the timer fired late, or belongs to a removed host.
             let _ = self.foca.handle_timer(timer, &mut self.runtime);
         }
         self.check_paths();
@@ -345,7 +345,7 @@ impl Detector {
         let incarnation = match state.state() {
             State::Alive => return,
             State::Suspect => state.incarnation().saturating_add(1),
-            // This host returns with the next boot epoch.
+            // A host that was declared dead rejoins with the next boot epoch, where its incarnation number restarts at zero.
             State::Down => 0,
         };
         let _ = self.foca.apply_many(iter::once(state), false, &mut self.runtime);
@@ -356,7 +356,7 @@ impl Detector {
     /// considered dead. The sender's message may have been a replay, which a fresh exchange reveals.
     fn reply_with_hello(&mut self, from: GossipId, to: GossipId) {
         self.is_stable = false;
-        // This host's boot epoch is too low, because the clock was set back.
+        // The sender remembers a higher boot epoch for this host, which happens if this host's clock was set back.
         if to.win_addr_conflict(self.foca.identity())
             && let Some(new_id) = to.renew()
         {
@@ -423,7 +423,7 @@ impl Detector {
     fn send_hellos(&mut self) {
         let local_id = *self.foca.identity();
         self.hosts.values_mut().for_each(|host| host.is_hello_answered = false);
-        // Only the host that raised a suspicion sends the hello, not all that learned of it.
+        // A suspect host gets a hello message only from the host that first suspected it, not from those that learned of it by gossip.
         let suspects = self.runtime.timers.values().filter_map(|timer| match timer {
             Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.host()),
             _ => None,

@@ -22,7 +22,7 @@ struct World {
     now: Duration,
     hosts: BTreeMap<HostId, SimulatedHost>,
     events: BTreeMap<(Duration, u64), Event>,
-    /// Orders events with the same time.
+    /// A counter that breaks ties between events scheduled for the same time.
     serial: u64,
     /// The message loss, per thousand.
     loss_per_mille: u32,
@@ -43,7 +43,7 @@ struct SimulatedHost {
 
 enum Event {
     Arrival(HostId, Vec<u8>),
-    /// A timer, which is ignored if the host's deadline has moved.
+    /// A host's failure detector timer fires. The event is ignored if the host's deadline has changed since it was scheduled.
     Wake(HostId),
 }
 

@@ -45,7 +45,7 @@ fn exchange(local: &mut Detector, peer: &mut Detector, time: Range<Duration>) ->
 #[test]
 fn replayed_messages_do_not_revive_a_dead_host() {
     let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
-    // Long enough to capture a reply for every probe number.
+    // The exchange runs long enough to capture a reply for every probe number.
     let captured_messages = exchange(&mut local, &mut peer, Duration::ZERO..60 * SECOND);
     assert_eq!((local.alive_count(), peer.alive_count()), (1, 1));
     let mut now = 60 * SECOND;
@@ -58,7 +58,7 @@ fn replayed_messages_do_not_revive_a_dead_host() {
         assert!(now < 65 * SECOND);
     }
     local.changes();
-    // Replays to the same detector, and to one that has just restarted.
+    // The captured messages are replayed to the original detector, and to one that has just restarted.
     for mut detector in [local, detector(LOCAL, BOOT_EPOCH + 1)] {
         for message in captured_messages.iter().cycle().take(3 * captured_messages.len()) {
             now += Duration::from_millis(1);

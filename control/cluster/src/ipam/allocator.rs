@@ -95,7 +95,7 @@ struct PortOwner {
 }
 
 impl Default for Settings {
-    /// The same pool as in Docker's swarm mode.
+    /// The default pool is that of Docker's swarm mode.
     fn default() -> Self {
         let base = IpNet::new(IpAddr::from([10, 0, 0, 0]), 8).expect("an address has 32 bits");
         Self { pools: vec![Pool { base, length: 24 }], rest: Duration::from_secs(60) }
@@ -137,7 +137,7 @@ impl Allocations {
         }
         match op {
             AllocRequest::Review => Ok(Grant::All(self.held_by(host))),
-            // Network membership is not an allocation.
+            // `Attend` only reports which networks a host is in, so there is nothing to allocate.
             AllocRequest::Attend { .. } => Ok(Grant::Done),
             AllocRequest::CreateNetwork { name, subnets, vni, settings } => {
                 let subnets = self.new_subnets(&name, subnets, underlay, now)?;
@@ -197,7 +197,7 @@ impl Allocations {
         self.ports.release_all(|publisher| publisher.host == host, now);
     }
 
-    /// Leases a block from the first subnet of an IP version that has one.
+    /// Leases an address block from the network's first subnet of the requested IP version that still has free addresses.
     fn lease(&mut self, name: String, v6: bool, host: HostId, now: Duration) -> AllocResult {
         let subnets = self.network_mut(&name)?.subnets.iter_mut();
         let subnets = subnets.filter(|subnet| subnet.prefix.addr().is_ipv6() == v6);
@@ -367,7 +367,7 @@ impl Network {
 }
 
 impl Pool {
-    /// Whether the pool has subnets, with room for a gateway and an endpoint.
+    /// Whether the pool is valid: it contains at least one subnet, and each subnet has room for a gateway and an endpoint.
     pub fn is_good(&self) -> bool {
         let Self { base, length } = self;
         *length >= base.prefix_len() && *length < base.max_prefix_len()
@@ -404,7 +404,7 @@ impl Subnet {
         for key in
             reserved_ends.chain(gateway).chain(reserved.iter().map(|address| to_number(*address)))
         {
-            // An address may be reserved twice.
+            // The error is ignored, because the same address may be listed as reserved twice.
             let _ = blocks.claim((key, key), RESERVED_OWNER, now);
         }
         let range = auto_range.as_ref().map_or((first, last), prefix_range);

@@ -265,7 +265,7 @@ fn check_revision(actual: Option<u64>, expected: Option<u64>) -> Result<(), Allo
     if actual == expected { Ok(()) } else { Err(AllocError::NotHeld) }
 }
 
-/// An upper bound of a service's size in a view, where its strings are escaped twice.
+/// An upper bound on a service's encoded size in a cluster view, where its strings are JSON-escaped twice.
 fn encoded_bytes(service: &ServiceDefinition) -> usize {
     let escaped_len = |byte| match byte {
         b'"' | b'\\' => 4,

@@ -79,7 +79,7 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         true
     }
 
-    /// The current holder of a number.
+    /// The holder of the allocated block that contains `number`, if any.
     pub fn holder(&self, number: u128) -> Option<&Holder> {
         let (_, block) = self.last_overlapping((number, number))?;
         block.quarantined_until.is_none().then_some(&block.holder)

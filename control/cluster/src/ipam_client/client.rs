@@ -125,8 +125,8 @@ impl<T: AllocTransport> AllocClient<T> {
         let mut operation = (AllocRequest::Review, discard_result());
         let mut reported_networks = None;
         loop {
-            // `Review` lists this host's grants, so it is sent alone: its result would restore a block whose release is in
-            // the same batch.
+            // A `Review` request lists this host's grants. It is not batched, because its result would restore a block that the same batch
+            // releases.
             let must_be_sent_alone = operation.0 == AllocRequest::Review;
             self.enqueue(&mut sequencer, operation);
             while !must_be_sent_alone && let Some(operation) = self.queue.take() {
@@ -161,7 +161,7 @@ impl<T: AllocTransport> AllocClient<T> {
         }
     }
 
-    /// Repeats requests until every operation has a result.
+    /// Sends the pending operations to the managers, and retries until every operation has a result.
     async fn send_pending(&mut self, sequencer: &mut RequestSequencer<GrantSender>) {
         let mut last_error = String::new();
         while let Some(request) = sequencer.request() {

@@ -26,7 +26,7 @@ impl GrantStore {
         self.held.subscribe()
     }
 
-    /// Changes the grants, unless writing them to disk fails.
+    /// Modifies the grants and writes them to disk. If the write fails, the grants stay unchanged.
     pub(crate) fn change(&self, change: impl FnOnce(&mut HeldGrants)) -> io::Result<()> {
         let mut held = self.held.borrow().clone();
         change(&mut held);

@@ -42,7 +42,7 @@ impl PendingReleases {
         request
     }
 
-    /// Registers a caller that is about to request a grant.
+    /// Registers a caller that is about to request a grant. No unused block is released while the returned guard exists.
     pub fn wait(&self, now: Instant) -> PendingGrant {
         PendingGrant { since: now, _registration: Rc::clone(&self.grant_waiters) }
     }
@@ -131,7 +131,7 @@ pub fn rebalance(
         let mut free_count = ipam.left_to_choose(name, family, now);
         let blocks = blocks.iter().filter(|block| Family::of(block.first) == family);
         let (singles, ranges): (Vec<_>, Vec<_>) = blocks.partition(|b| b.first == b.last);
-        // A host that joins with addresses needs spare ones, in case another host already holds some of them.
+        // A host whose existing addresses are not granted yet needs spare addresses, in case another host already holds some of them.
         let has_unclaimed = unclaimed.iter().any(|address| Family::of(*address) == family);
         if free_count < MIN_FREE_ADDRESSES && (has_unclaimed || !ranges.is_empty()) {
             requests.push(lease_request(name, family));

@@ -51,7 +51,7 @@ impl<Context> RequestSequencer<Context> {
         dropped.into_iter().map(|(context, _)| context).collect()
     }
 
-    /// The contexts of the operations in flight.
+    /// The caller-supplied contexts of the operations that were sent and have no reply yet.
     pub fn waiting(&mut self) -> impl Iterator<Item = &mut Context> {
         self.in_flight.iter_mut().map(|(context, _)| context)
     }

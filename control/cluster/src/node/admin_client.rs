@@ -104,7 +104,7 @@ pub(crate) fn new_join_secrets() -> BTreeMap<Role, SecretString> {
     [Role::Worker, Role::Manager].map(|role| (role, secret())).into()
 }
 
-/// 128 random bits in hex.
+/// Generates a join secret: 128 random bits in hex.
 fn secret() -> SecretString {
     SecretString::random::<16>()
 }

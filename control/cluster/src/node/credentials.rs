@@ -104,7 +104,7 @@ impl NodeCredentials {
     }
 }
 
-/// A new boot epoch. It rises even if the clock or the disk was rolled back.
+/// Returns a boot epoch higher than `previous`. It increases even if the clock or the disk was rolled back.
 pub(crate) fn boot_epoch_after(previous: u64) -> u64 {
     u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX).max(previous.saturating_add(1))
 }

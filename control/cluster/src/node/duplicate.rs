@@ -13,9 +13,10 @@ use super::credentials::NodeCredentials;
 use super::status::MemberRpc;
 use crate::HostId;
 
-/// How long to wait for a duplicate at this host's registered address. A host that has moved starts this much later.
+/// How long to wait for a clone to answer at this host's registered address. It delays the start of a host whose address has changed.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The shorter timeout for a host behind NAT. There the check may delay every restart, which must not get the host declared dead.
+/// The shorter timeout for a host behind NAT. There the check may delay every restart, and a long delay would make other hosts declare this
+/// one dead.
 const NAT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Looks for another process with this host's identity.
@@ -45,8 +46,8 @@ impl DuplicateCheck {
     }
 }
 
-/// The address of the original host, if this host's state directory is a copy of its. This is checked before the
-/// membership resumes, so that a clone neither votes nor releases the original's addresses.
+/// If this host runs from a cloned state directory, returns the address of the original host. This is checked before the membership
+/// resumes, so that a clone neither votes nor releases the original's addresses.
 pub(crate) async fn find_original(
     credentials: &NodeCredentials,
     identity: &Identity,

@@ -78,7 +78,7 @@ impl Wakeup {
     }
 }
 
-/// Reports changes of liveness until the channel is closed.
+/// The gossip thread's main loop. It runs the failure detector and reports liveness changes until the request channel is closed.
 fn run(
     mut transport: GossipTransport,
     mut configs: UnboundedReceiver<GossipConfig>,
@@ -96,7 +96,7 @@ fn run(
                 wakeup.wait(&transport.socket, timeout);
             }
         }
-        // Received messages go before timers, because this thread may have been delayed.
+        // Received messages are handled before timers: if this thread was delayed, the replies to its probes may already be waiting.
         let is_flooded = transport.receive();
         transport.detector.handle_timeout(transport.started.elapsed());
         transport.send();
@@ -150,7 +150,7 @@ impl GossipTransport {
     fn configure(&mut self, GossipConfig { hosts, keyring, probes_slowly }: GossipConfig) {
         self.detector.set_slow_probing(probes_slowly);
         (self.hosts, self.cipher) = (hosts, GossipCipher::new(&keyring));
-        // Without a key no host could answer, so none is probed.
+        // Without a gossip key no message can be encrypted, so the failure detector gets no hosts to probe.
         let hosts = self.hosts.keys().copied().filter(|_| self.cipher.can_seal());
         self.detector.set_members(&hosts.collect(), self.started.elapsed());
     }
@@ -168,7 +168,7 @@ impl GossipTransport {
         true
     }
 
-    /// A datagram that cannot be sent counts as lost in the network.
+    /// Encrypts and sends the failure detector's outgoing messages. A send error is treated like packet loss.
     fn send(&mut self) {
         for (host, message) in self.detector.take_outgoing() {
             let Some(&to) = self.hosts.get(&host) else { continue };

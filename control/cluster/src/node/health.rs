@@ -1,4 +1,4 @@
-//! What `heddle doctor` needs to know of this host's membership. Some members are queried for it.
+//! The cluster membership diagnostics for `heddle doctor`, partly collected by querying other members.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -80,7 +80,7 @@ impl Health {
         for (host, member) in managers.into_iter().chain(workers.into_iter().take(MAX_WORKERS)) {
             queries.spawn_local(query(member_rpc.clone(), Some(*host), member.address));
         }
-        // A manager behind NAT may advertise another address than the one that this host joined by.
+        // A manager behind NAT may advertise an address other than the one through which this host joined the cluster.
         if seed != listen && view.members.values().all(|peer| peer.address != *seed) {
             queries.spawn_local(query(member_rpc, None, *seed));
         }
@@ -90,7 +90,8 @@ impl Health {
                 results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, reply)| reply);
             let replies = direct_result.into_iter().chain(results.iter().map(|(_, reply)| reply));
             let contact = replies.flatten().find(|(identity, _)| *identity == member.fingerprint);
-            // An earlier release refuses the request, and so is reachable.
+            // A member that runs an earlier release refuses the status request. That proves it reachable, so it is not reported as an
+            // error.
             let error = direct_result.and_then(|result| result.as_ref().err());
             let error = error.filter(|error| !is_from_earlier_release(error));
             MemberHealth {

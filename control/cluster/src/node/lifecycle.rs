@@ -74,7 +74,7 @@ pub(crate) enum NodeEvent {
     GrantsReplaced,
 }
 
-/// The local state that outlives any membership.
+/// This host's identity, state directory, records and grants, which persist when it joins or leaves a cluster.
 #[derive(Clone)]
 pub(crate) struct NodeResources {
     pub(crate) identity: Identity,
@@ -175,7 +175,7 @@ impl LocalNode {
         let credentials = NodeCredentials::new(admission, info.listen, info.listen);
         let mut node = Self::new(credentials, resources)?;
         node.start_server().await?;
-        // A log may remain from a cluster that this host left, or from a failed `init`.
+        // Deletes any Raft log left over from a previous cluster or from a failed `init`.
         Manager::forget(&node.resources.directory);
         let manager = node.start_raft().await?;
         let (address, member) = (info.address, info.into_manager(&node.resources.identity));
@@ -195,13 +195,13 @@ impl LocalNode {
         let tls = TlsEndpoint::new(resources.identity.certified.as_ref().clone(), PROTOCOL);
         let tls = tls.client(Arc::new(TokenVerifier(token.authority)))?;
         let NodeInfo { name, listen, address, underlay } = info;
-        // Checks that the port is free before the cluster counts on this host.
+        // Checks that the cluster port can be bound before the managers add this host as a member.
         drop(bind_port(listen).await?);
         let request =
             JoinRequest { secret: token.secret, name, address, underlay, version: VERSION };
         let managers = ManagerClient::new(tls, resolve_seeds(&seeds).await?);
         let (admission, manager) = managers.call_mutating(JOIN_PATH, &request).await?;
-        // A log may remain from a failed `init`.
+        // Deletes any Raft log left over from a failed `init`.
         Manager::forget(&resources.directory);
         let credentials =
             NodeCredentials { seeds, ..NodeCredentials::new(admission, listen, manager) };
@@ -319,7 +319,7 @@ impl LocalNode {
         }
     }
 
-    /// Asks the managers to remove this host. The only member needs no request.
+    /// Asks the managers to remove this host. If it is the cluster's only member, no request is sent.
     pub(crate) async fn leave(&self) -> Result<(), Error> {
         let (host, view) = (self.host_id(), &self.credentials.view);
         if view.members.keys().eq([&host]) {
@@ -393,13 +393,13 @@ impl LocalNode {
         if listen == self.credentials.listen {
             return Ok(());
         }
-        // The next reconciliation binds the new address.
+        // Stops the RPC server. The next reconciliation restarts it on the new listen address.
         self.tasks.server.shutdown().await;
         self.tasks.gossip = None;
         self.credentials.listen = listen;
         self.is_dirty = true;
         self.update_managers();
-        // Connections from the old address get no more responses.
+        // Long polls opened from this host's old address would never get a response, so they are restarted.
         self.restart_view_polling();
         self.sync_tasks.clear();
         self.update_sync_tasks()
@@ -430,7 +430,7 @@ impl LocalNode {
     }
 
     pub(crate) fn allocate(&self, request: AllocRequest, reply_to: GrantSender) {
-        // The allocation client runs for as long as this host is a member.
+        // The send cannot fail, because the allocation client runs for as long as this host is a member.
         let _ = self.alloc_requests.send((request, reply_to));
     }
 }

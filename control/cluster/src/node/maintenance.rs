@@ -49,16 +49,16 @@ pub struct Rotated {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum MaintenanceError {
-    /// As for other admin commands.
+    /// An error that any admin command can have, such as unreachable managers.
     #[error(transparent)]
     Cluster(#[from] thread::Error),
     /// The Raft log cannot be read or written.
     #[error("the Raft log: {0}")]
     Log(#[from] log_store::Error),
-    /// The named leader still has a quorum.
+    /// Recovery is refused, because the leader with this name still has a quorum.
     #[error("the cluster needs no recovery: `{0}` is its leader and has a quorum")]
     HasQuorum(String),
-    /// There is nothing to recover from.
+    /// This host has no Raft log to recover from, and no backup was given.
     #[error("this host has no Raft log: recover on a manager, or from a backup with `--from FILE`")]
     NoLog,
     /// The backup is from a newer version, so restoring it could lose data.
@@ -67,7 +67,7 @@ pub enum MaintenanceError {
     /// The backup's state cannot be parsed.
     #[error("the backup is damaged: {0}")]
     Damaged(String),
-    /// The members would not accept the recovered manager.
+    /// The state to recover has a different CA from the cluster, so the members would reject the recovered manager.
     #[error(
         "the state to recover has another CA than the cluster: it belongs to another cluster, or \
          is older than the last `heddle cluster rotate-ca`"
@@ -80,7 +80,7 @@ pub enum MaintenanceError {
 
 impl Backup {
     pub(crate) fn of(state: &State) -> Result<Self, serde_json::Error> {
-        // As text: the state has 128-bit numbers, which most JSON parsers round.
+        // The state is embedded as a string, because it contains 128-bit numbers, which most JSON parsers would round.
         Ok(Self { format: FORMAT, version: VERSION, state: serde_json::to_string(state)? })
     }
 

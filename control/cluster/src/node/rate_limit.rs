@@ -23,7 +23,7 @@ pub(crate) const BURST: u32 = 64;
 pub(crate) struct ConnectionLimiter {
     /// The theoretical arrival time (TAT) of each bucket, as in the generic cell rate algorithm.
     arrival_times: [Instant; BUCKETS],
-    /// The last source address of each member, which may differ from its listen address. These are exempt.
+    /// The last source address of each member, which may differ from its listen address. These addresses are not rate-limited.
     members: BTreeMap<HostId, IpAddr>,
 }
 

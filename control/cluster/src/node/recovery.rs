@@ -29,7 +29,7 @@ use crate::state::members::{Member, addresses};
 use crate::state::recovery::MemberAllocations;
 use crate::{HostId, Role};
 
-/// The new epoch's log in the state directory, until it replaces the old one.
+/// The temporary file name of the recovered Raft log, until it is renamed to replace the old log.
 const STAGED_FILE_NAME: &str = "managers.redb.new";
 
 /// A prepared recovery: the new Raft log is written to a temporary file, but is not in use yet.
@@ -101,7 +101,7 @@ impl MemberSurvey {
         let (host, epoch) = previous.map(|old| (old.admission.host, old.epoch)).unwrap_or_default();
         let admission = new_admission(state, epoch.max(state.roster.epoch), host, identity)?;
         if let Some(credentials) = previous {
-            // This host may not have followed a CA rotation yet.
+            // This host may have missed a CA rotation, and still trust the previous CA.
             let missed_ca_rotation = state.roster.known_by(identity.fingerprint()) == Some(host)
                 && credentials.view.revision <= state.view_revision;
             if credentials.admission.authority != admission.authority && !missed_ca_rotation {

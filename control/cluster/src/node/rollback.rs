@@ -15,8 +15,8 @@ use crate::HostId;
 use crate::raft::manager::Manager;
 use crate::rpc::RpcError;
 
-/// How long after its start a manager trusts members that report a rollback. The limit keeps a faulty
-/// worker from stopping one leader after another.
+/// How long after its start a manager accepts a member's view revision as proof of a log rollback. The limit keeps a faulty worker from
+/// stopping one leader after another.
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
 /// How many members the only Raft voter asks for their revisions before it starts, and how long it waits for them.
 const MAX_QUERIED_MEMBERS: usize = 32;

@@ -41,7 +41,7 @@ use crate::state::members::{Change, Member, default_version};
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
 
-/// Idle long polls for the view end at multiples of this period, but not before the minimum wait.
+/// Long polls for the cluster view time out at the next multiple of this period that is at least `MIN_VIEW_POLL_WAIT` away.
 pub(crate) const VIEW_POLL_PERIOD: Duration = Duration::from_secs(25);
 const MIN_VIEW_POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a leader has to confirm its quorum for a status request.
@@ -196,7 +196,7 @@ impl RpcHandler {
         matches!(timeout(QUORUM_TIMEOUT, manager.ensure_linearizable()).await, Ok(Ok(())))
     }
 
-    /// Answers a request that only managers answer.
+    /// Handles the RPCs that only a manager serves, such as joins, allocations and membership changes.
     async fn serve_as_manager(&self, caller: &Caller, path: &str, body: &[u8]) -> Response {
         let manager = self.serving_manager().ok_or_else(|| match path {
             // This refusal is final, so that a joining host reports it instead of retrying with other managers.
@@ -216,7 +216,7 @@ impl RpcHandler {
         if [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path) {
             manager.ensure_linearizable().await?;
         }
-        // A removed manager learns of its removal only after it has left the Raft membership.
+        // A removed manager is told of its removal only after it has left the Raft membership.
         if manager.machine.state().roster.was_dismissed(host) && !manager.is_raft_member(host) {
             return Err(RpcError::Dismissed);
         }
@@ -342,7 +342,7 @@ impl Manager {
         path: &str,
         body: &[u8],
     ) -> Response {
-        // The role in the certificate may be outdated.
+        // The caller's role is read from the member table, because the role in its certificate may be outdated.
         let is_manager = self.member(host)?.role == Role::Manager;
         let refuse = |reason: &str| Err(RpcError::refused(reason));
         let refuse_worker = |action: &str| refuse(&format!("only managers may {action}"));

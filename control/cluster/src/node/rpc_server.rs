@@ -68,7 +68,7 @@ impl Caller {
 struct OpenConnections(RefCell<BTreeMap<Option<HostId>, BTreeMap<u64, AbortHandle>>>);
 
 impl OpenConnections {
-    /// Registers a member's or an unauthenticated connection, and aborts the oldest if there are too many.
+    /// Registers a connection of the member `host`, or an unauthenticated one for `None`. Aborts that group's oldest if it has too many.
     fn add(&self, host: Option<HostId>, number: u64, task: AbortHandle) {
         let mut by_host = self.0.borrow_mut();
         let connections = by_host.entry(host).or_default();
@@ -92,7 +92,7 @@ impl OpenConnections {
     }
 }
 
-/// Accepts and serves connections until it is dropped.
+/// Accepts and serves RPC connections until the future is dropped.
 pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, handler: Rc<RpcHandler>) {
     let connections = Rc::new(OpenConnections::default());
     let mut tasks = tokio::task::JoinSet::new();

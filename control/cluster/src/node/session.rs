@@ -45,7 +45,7 @@ pub(crate) struct ManagerSession {
 impl ManagerSession {
     /// Long-polls the managers in turn, and sends each new view as an event.
     pub(crate) async fn poll_views(self, mut view: View, events: UnboundedSender<NodeEvent>) {
-        // Fetches the stored revision again, because an older version may have stored only part of it.
+        // Requests the stored view's revision again in full, because an older heddle version may have stored only part of that view.
         (view.revision, view.is_whole) = (view.revision.saturating_sub(1), false);
         // The connection to each manager stays open while others are polled, which saves a TLS handshake per poll.
         let (mut failures, mut clients) = (0, BTreeMap::new());
@@ -111,7 +111,7 @@ impl ManagerSession {
                     if let Ok(Err(error)) = result {
                         self.warn_of_refusal(&error);
                     }
-                    // The manager may accept this host's certificate in a new handshake.
+                    // The connection is closed, because the manager may accept this host's certificate in a new TLS handshake.
                     client.close();
                     sleep(FAILOVER_DELAY).await;
                     return has_responded;
@@ -133,7 +133,7 @@ impl ManagerSession {
             clients.retain(|address, _| managers.contains(address));
             for to in managers.into_iter().filter(|to| *to != current) {
                 if let Entry::Vacant(entry) = clients.entry(to) {
-                    // After a failure, the first poll connects again.
+                    // A connection error is ignored, because the first poll of this manager connects again.
                     let _ = entry.insert(self.client_for(to)).open().await;
                 }
             }

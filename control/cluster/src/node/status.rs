@@ -97,7 +97,7 @@ pub(crate) struct MemberRpc {
 }
 
 impl MemberRpc {
-    /// The TLS configuration that accepts only one host, or any manager.
+    /// The TLS client configuration that accepts only the certificate of `host`, or that of any manager if `host` is `None`.
     pub(crate) fn tls_for(&self, host: Option<HostId>) -> Result<Arc<ClientConfig>, rustls::Error> {
         self.tls.client(Arc::new(CaVerifier { trust: self.trust.clone(), host }))
     }

@@ -75,9 +75,9 @@ pub enum AdminCommand {
     Found(NodeInfo),
     /// Joins a cluster through one of these managers.
     Join(NodeInfo, Token, Vec<Seed>),
-    /// Leaves the cluster. If true, it leaves even if the managers refuse or do not respond.
+    /// Leaves the cluster. If the flag is true, the host leaves even if the managers refuse or do not respond.
     Leave(bool),
-    /// Returns the join token of a role. If true, it first replaces the token, which revokes the old one.
+    /// Returns the join token of a role. If the flag is true, the token is first rotated, which revokes the old one.
     Token(Role, bool),
     /// Promotes or demotes the named host.
     Appoint(String, Role),
@@ -265,7 +265,7 @@ impl Thread {
     pub fn introduce(&self, info: NodeInfo, seeds: Vec<Seed>) {
         self.queue::<()>(async |event_loop, _| {
             event_loop.set_node_info(info, seeds).await;
-            // The daemon calls this once a second, so the reconciliation timer is postponed to save its wake-ups.
+            // The daemon calls this once a second, so reconciling here and postponing the timer saves the thread separate wake-ups.
             if event_loop.member.is_some() {
                 event_loop.next_reconcile += RECONCILE_INTERVAL;
             }
@@ -324,7 +324,7 @@ impl EventLoop {
                     lifecycle::forget(&self.resources.directory);
                     self.leave_as_duplicate(original).await;
                 }
-                // The control thread already has the stored view.
+                // No view event is sent here, because the control thread received the stored view when it started this thread.
                 None => self.resume(credentials),
             }
         }
@@ -450,7 +450,7 @@ impl EventLoop {
         }
     }
 
-    /// Makes the control thread reconcile its objects with the view and the grants again.
+    /// Sends the current cluster view again, so that the control thread reconciles its objects with the view and the grants.
     fn emit_view_again(&self) {
         if let Some(member) = &self.member {
             self.emit(ClusterEvent::Cluster(member.credentials.view.clone()));

@@ -20,12 +20,12 @@ use crate::{HostId, Role};
 
 /// The validity period of a host certificate.
 pub const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
-/// How far other hosts' clocks may be behind.
+/// The clock skew that is tolerated: a new certificate is accepted by hosts whose clocks are up to this far behind.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 const DOMAIN: &str = "heddle";
 /// The suffix of the DNS name that carries a certificate's epoch.
 const EPOCH_SUFFIX: &str = ".epoch.heddle";
-/// The bytes before the point of a P-256 key in its `SubjectPublicKeyInfo` (RFC 5480, 2).
+/// The fixed DER bytes that precede the curve point in the `SubjectPublicKeyInfo` of a P-256 key (RFC 5480, 2).
 const P256_SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
@@ -58,15 +58,15 @@ pub enum Error {
     /// The PEM cannot be parsed.
     #[error("invalid PEM certificate: {0}")]
     Pem(#[from] rustls::pki_types::pem::Error),
-    /// The cluster's CA did not issue it, or it is outside its validity period.
+    /// The certificate was not issued by the cluster's CA, or is outside its validity period.
     #[error(
         "the certificate was not issued by the cluster's CA, or is not valid at this time: {0}"
     )]
     Foreign(#[from] webpki::Error),
-    /// Its key is not a P-256 key.
+    /// The certificate's public key is not a P-256 key.
     #[error("the certificate's key is not a P-256 key")]
     OtherKey,
-    /// It names no host.
+    /// The certificate contains no host ID and role.
     #[error("the certificate does not name a cluster host")]
     NoHost,
 }

@@ -16,7 +16,7 @@ use crate::ipam::catalog::SwarmObject;
 
 /// The start of every token. The number is the version of the format.
 const TOKEN_PREFIX: &str = "heddle-1-";
-/// The hexadecimal digits of a secret or a MAC.
+/// The number of hexadecimal digits in a join secret or a MAC.
 const SECRET_DIGITS: usize = 32;
 
 /// A join token. Its secret determines the role.

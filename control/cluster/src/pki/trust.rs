@@ -81,7 +81,7 @@ impl ClusterTrust {
         Ok(self.authenticate(&der(chain)?, identity.as_slice(), now)?.claims)
     }
 
-    /// Accepts these members, by the fingerprints of their identities.
+    /// Sets the trusted members, keyed by the fingerprints of their identity certificates.
     pub(crate) fn set_members(&self, members: impl Iterator<Item = ([u8; 32], HostClaims)>) {
         self.anchors().members = members.collect();
     }
@@ -90,7 +90,7 @@ impl ClusterTrust {
         fingerprint(&self.anchors().authority)
     }
 
-    /// Trusts only this CA. Returns whether it has changed.
+    /// Replaces the trusted CA certificate. Returns whether it differs from the previous one.
     pub(crate) fn set_authority(&self, authority: CertificateDer<'static>) -> bool {
         let mut anchors = self.anchors();
         anchors.has_seen_other_authority = false;

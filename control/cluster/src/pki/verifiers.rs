@@ -15,7 +15,7 @@ use super::certificate::{self, HostClaims};
 use super::trust::{Authenticated, ClusterTrust};
 use crate::{HostId, Role};
 
-/// Accepts one given host of the cluster, or any manager of the newest epoch.
+/// A TLS verifier that accepts the certificate of one given cluster host, or that of any manager of the newest recovery epoch.
 #[derive(Debug)]
 pub(crate) struct CaVerifier {
     pub(crate) trust: ClusterTrust,

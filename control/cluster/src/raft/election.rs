@@ -82,7 +82,7 @@ impl Manager {
         }
     }
 
-    /// Answers a pre-vote; `None` if Raft has failed here, so that a failed leader does not object.
+    /// Whether this manager would vote for `candidate`. `None` if Raft has failed here, so that a failed leader cannot veto an election.
     pub(crate) async fn would_vote(&self, candidate: PreVote) -> Option<bool> {
         let Leadership { is_leader, idle_time, .. } = self.leadership().await?;
         Some(!is_leader && idle_time > LEADER_LEASE && candidate.last_log >= self.last_log())

@@ -39,7 +39,7 @@ const PURGED_KEY: &str = "purged";
 const COMMITTED_KEY: &str = "committed";
 const SNAPSHOT_KEY: &str = "snapshot";
 const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The log is read from memory, so that the file's own cache need not be large.
+/// The size of redb's page cache. It is small, because log reads are served from a copy in memory.
 const CACHE_BYTES: usize = 1 << 20;
 
 /// Why the Raft log store cannot be read or written.
@@ -82,7 +82,7 @@ pub struct Snapshot {
 impl LogStore {
     /// Opens the log store in a file, and creates the file if necessary.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        // The log contains the CA's key and the join secrets.
+        // The file is readable only by its owner, because the log contains the CA's key and the join secrets.
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path).map_err(redb::Error::from)?;
@@ -129,7 +129,7 @@ impl LogStore {
     pub(crate) fn entries_after(&self, snapshot: Option<LogId>) -> Vec<Entry> {
         let log = self.0.log.borrow();
         let entries = log.entries.range(snapshot.map_or(0, |last| last.index + 1)..);
-        // Entries with a lower log ID than the snapshot are left over from a log that a leader's snapshot has replaced.
+        // Skips entries with a lower log ID than the snapshot's: they are left over from a log that a snapshot from the leader replaced.
         let newer_entries =
             entries.map(|(_, entry)| entry).filter(|entry| Some(entry.log_id) > snapshot);
         newer_entries.cloned().collect()
@@ -271,8 +271,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), StorageError> {
-        // Another task may be about to store a snapshot from the leader. Purging first would lose the
-        // state in a crash.
+        // The purge waits until a snapshot that covers these entries is stored, which another task may be about to do. Purging first would
+        // lose the state in a crash.
         let includes_purged = |snapshot: &Option<Rc<Snapshot>>| {
             snapshot.as_ref().is_some_and(|snapshot| snapshot.meta.last_log_id >= Some(up_to))
         };

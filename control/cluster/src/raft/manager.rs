@@ -32,7 +32,7 @@ use crate::state::{Command, RaftOperation, Reply};
 
 pub(crate) const FILE_NAME: &str = "managers.redb";
 pub(crate) const SNAPSHOT_INTERVAL: u64 = 8_192;
-/// How long to wait for a quorum.
+/// How long to wait for a quorum to commit a log entry.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many entries a learner may lag behind when it is promoted to voter.
@@ -235,7 +235,7 @@ impl Manager {
         let voters: BTreeSet<_> = membership.voter_ids().collect();
         let outdated = desired.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
         if let Some((host, node)) = outdated {
-            // A new manager starts as a learner. One whose address has changed keeps its role.
+            // A new manager is added as a learner. An existing voter or learner whose address has changed keeps its Raft role.
             self.change_membership(ChangeMembers::SetNodes([(*host, node.clone())].into())).await;
             return false;
         }
@@ -248,7 +248,7 @@ impl Manager {
         };
         let hosts = desired.keys().filter(|&host| voters.contains(host) || is_ready(host));
         let hosts = match &membership.get_joint_config()[..] {
-            // A joint configuration is completed first: moving to another one could remove this host halfway.
+            // A pending joint consensus configuration is completed first: switching to another one could remove this leader halfway.
             [_, next] => next.clone(),
             _ => hosts.copied().collect(),
         };

@@ -1,4 +1,4 @@
-//! Reads the state out of a Raft log that is not running, and writes the log of a new epoch.
+//! Offline access to a Raft log for disaster recovery: replays it into the replicated state, and writes the log of a new epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use crate::state::State;
 pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
     let mut machine = StateMachine::new(log.clone())?;
     let applied = log.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
-    // Applying does no I/O, and so does not fail.
+    // The result is ignored, because applying entries does no I/O and cannot fail.
     let _ = machine.apply(log.entries_after(applied)).await;
     Ok(machine.state().clone())
 }

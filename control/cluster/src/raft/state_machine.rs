@@ -52,7 +52,7 @@ struct AppliedState {
 }
 
 impl StateMachine {
-    /// Starts from the log's snapshot.
+    /// Creates the state machine from the latest snapshot in `log`, or with an empty state if there is none.
     pub fn new(log: LogStore) -> Result<Self, Error> {
         let applied = log.snapshot().map(|snapshot| AppliedState::new(&snapshot)).transpose()?;
         let applied = Rc::new(RefCell::new(applied.unwrap_or_default()));
@@ -194,7 +194,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
                     Reply::Nothing
                 }
             };
-            // Checked for each entry, so that the result does not depend on how entries are batched.
+            // The view is compared after each entry, so that its revision does not depend on how entries are batched.
             if applied.view_key() != old_key {
                 applied.state.view_revision = log_id.index;
             }

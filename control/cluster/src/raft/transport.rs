@@ -47,7 +47,7 @@ pub(crate) trait RaftLink: 'static {
 pub(crate) struct RpcLink {
     pub(crate) to: HostId,
     pub(crate) addresses: HostAddresses,
-    /// `None` if the manager's address cannot be parsed.
+    /// The RPC client for the target manager; `None` if its address cannot be parsed.
     pub(crate) client: Option<RpcClient>,
 }
 

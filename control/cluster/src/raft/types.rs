@@ -62,7 +62,7 @@ pub fn config(entries: u64) -> Config {
     }
 }
 
-/// Tokio, with [seedable](seed) random numbers.
+/// The async runtime for openraft: Tokio, with a [seedable](seed) random number generator.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Runtime;
 

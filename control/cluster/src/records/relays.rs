@@ -75,7 +75,7 @@ mod tests {
 
     use super::*;
 
-    /// The hops until all hosts have a record of `origin`, and the most subscribers of any host.
+    /// The number of relay hops until a record from `origin` has reached all hosts, and the highest subscriber count of any host.
     fn hops_and_max_fanout(hosts: &BTreeSet<HostId>, origin: HostId) -> (usize, usize) {
         let (mut subscribers, mut relays_by_host) = (BTreeMap::<_, usize>::new(), BTreeMap::new());
         for &id in hosts {

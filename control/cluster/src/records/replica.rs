@@ -238,7 +238,7 @@ impl ReplicaStore {
         };
         let wait_for_response = async {
             loop {
-                // Created before the check, so that no notification is missed.
+                // The `Notified` future is created before the store is checked, so that no notification is missed.
                 let changed = changed.notified();
                 if let Some(response) = self.respond(requester, request) {
                     return response;
@@ -256,7 +256,7 @@ impl ReplicaStore {
         networks.map(BTreeSet::len).max().unwrap_or_default()
     }
 
-    /// The response to a request, if the requester lacks something.
+    /// The response to a sync request; `None` if the requester is already up to date.
     pub(crate) fn respond(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
         self.state.borrow().build_response(requester, request)
     }
@@ -380,7 +380,7 @@ impl StoreState {
         let mut pending: BTreeMap<_, _> =
             networks.union(&existing).map(|vni| (*vni, EncodedRecords::new())).collect();
         let changes = records.changes(&self.signed_records);
-        // A new set also needs the records that were published earlier.
+        // The record set of a newly joined network must also include the records that were published before the join.
         let is_new = !networks.is_subset(&existing);
         let earlier_records =
             records.iter().take_while(|_| is_new).filter(|item| !existing.contains(&item.vni()));

@@ -27,7 +27,7 @@ use crate::pki::trust::ClusterTrust;
 /// The limit on tombstones, unless the set has more live records than this. Beyond the limit half of the tombstones are
 /// dropped, and a host that has missed one of those deletions receives the whole set.
 const MAX_TOMBSTONES: usize = 64;
-/// The least memory that each JSON value of a record takes, however short its text.
+/// The minimum memory use of each parsed JSON value in a record, in bytes, regardless of the length of its text.
 const JSON_VALUE_OVERHEAD: usize = 32;
 const LEAF_OVERHEAD: usize = 256;
 /// The prefix of the signed data, which separates it from anything that TLS signs (RFC 8446,
@@ -151,7 +151,8 @@ impl RecordSet {
         if items.is_empty() {
             return Ok(None);
         }
-        // Other hosts may still have an earlier set of this host, and need a full transfer.
+        // If this set starts empty, other hosts may still have an earlier set from this host, so deltas against older versions are ruled
+        // out.
         let oldest = if self.leaves.is_empty() { version.number } else { self.oldest };
         let mut new_set = Self { version, oldest, ..self.clone() };
         let changed_in = version.number;

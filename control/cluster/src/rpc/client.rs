@@ -42,7 +42,7 @@ impl RpcClient {
         Self { to, tls, connection: None, is_unused: false, keepalive: None, handshake_timeout }
     }
 
-    /// Sends TCP keepalives after this much silence, and fails after twice as much.
+    /// Enables TCP keepalive: probes start after `idle_time` without traffic, and the connection fails after twice that time.
     pub(crate) fn keepalive(self, idle_time: Duration) -> Self {
         Self { keepalive: Some(idle_time), ..self }
     }
@@ -59,7 +59,7 @@ impl RpcClient {
         self.connection = None;
     }
 
-    /// Connects now, so that the caller knows whether the next request was sent.
+    /// Opens the connection ahead of a request, so that the caller can tell a connect error from an error after the request was sent.
     pub(crate) async fn open(&mut self) -> Result<(), RpcError> {
         (self.connection, self.is_unused) = (Some(self.connect_in_time().await?), true);
         Ok(())
@@ -123,7 +123,7 @@ impl RpcClient {
         })?);
         let connection_lost = |error| RpcError::Broken(self.to, error);
         let (sender, connection) = handshake(stream).await.map_err(connection_lost)?;
-        // The task ends when the sender is dropped.
+        // The connection's I/O task ends when its request sender is dropped.
         spawn_local(connection);
         Ok(sender)
     }

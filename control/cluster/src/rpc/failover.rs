@@ -47,8 +47,8 @@ impl ManagerClient {
         Ok(try_each_manager(&self.addresses, attempt).await?.0)
     }
 
-    /// [`Self::call`] for a change. Its error says whether the change may still be applied. Also returns
-    /// the address of the manager that responded.
+    /// Like [`Self::call`], for a request that changes state: the error tells whether the change may still be applied. Also returns the
+    /// address of the manager that responded.
     pub(crate) async fn call_mutating<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -99,8 +99,8 @@ pub(crate) async fn try_each_manager<T>(
             match attempt(to).await {
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
                 Err(failure) if failure.is_transient() => {
-                    // A seed without a port is tried at two ports, of which one is closed. That error must not hide a more
-                    // informative one.
+                    // A seed address without a port is tried on two ports, one of which is closed. That connect error must not replace a
+                    // more informative one.
                     let is_port_closed = matches!(failure, RpcError::Unreachable(..));
                     if is_port_closed || failure.is_rejection() {
                         unusable.insert(to);

@@ -20,18 +20,18 @@ pub(crate) use failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ManagerClient};
 pub(crate) const PROTOCOL: &[u8] = b"heddle-cluster/1";
 /// The timeout for connecting, including the TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The idle time before TCP keepalives start, and from then until the connection fails.
+/// The idle time before TCP keepalive probes start. The connection fails if they go unanswered for the same time again.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(3);
 
 /// The memory limit for one host's records, which also bounds their size on the wire: some ten
 /// thousand endpoints.
 pub(crate) const MAX_BYTES_PER_HOST: usize = 32 << 20;
-/// The size of a response, unless a single record set is larger. The next response has the rest.
+/// The size limit of one page of a record sync response, unless a single record set is larger. Further sets follow in the next response.
 pub(crate) const PAGE_BYTES: usize = 4 << 20;
 /// The maximum size of a response, including overhead.
 pub(crate) const MAX_RESPONSE_BYTES: usize = MAX_BYTES_PER_HOST + 2 * PAGE_BYTES;
 
-/// The end of the message of an error after which a change may still be committed.
+/// The suffix of error messages for requests whose outcome is unknown, because the managers may still commit them.
 pub(crate) const MAY_STILL_APPLY: &str = "the request may still be applied";
 
 /// Why a request to another cluster host failed.
@@ -55,7 +55,7 @@ pub enum RpcError {
     /// The connection closed before the response was complete.
     #[error("connection to {0} lost: {1}")]
     Broken(SocketAddr, hyper::Error),
-    /// The host is not the leader. This has the leader's address, if it is known.
+    /// The contacted host is not the Raft leader. The value is the leader's address, if known.
     #[error("{}", not_leader_message(*.0))]
     Elsewhere(Option<SocketAddr>),
     /// This host does not belong to the cluster any more.

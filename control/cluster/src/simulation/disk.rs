@@ -28,7 +28,7 @@ struct DiskContent {
     synced: Vec<u8>,
     unsynced: Vec<Change>,
     small_files: SmallFiles,
-    /// The directory before each unsynced change.
+    /// A snapshot of the small files from before each directory change that is not synced yet.
     old_versions: Vec<SmallFiles>,
     /// The number of writes until the disk is full, if it is filling up.
     writes_left: Option<u32>,
@@ -73,7 +73,7 @@ impl Disk {
                 Change::Length(_) => {}
             }
         }
-        // Directory changes persist in order.
+        // Directory changes reach the disk in order, so a power loss leaves one of the earlier directory states.
         let version = Random.gen_range(0..=content.old_versions.len());
         let small_files = content.old_versions.get(version).unwrap_or(&content.small_files).clone();
         Self::synced(file, small_files, content.writes_left)

@@ -101,7 +101,7 @@ impl Host {
     }
 }
 
-/// The daemon's part in allocating addresses and ports.
+/// A simulated daemon, reduced to the parts that allocate addresses and ports.
 struct Daemon {
     host: Host,
     store: RefCell<Store>,
@@ -125,7 +125,7 @@ impl Daemon {
         Self { host, store, held: grants.watch(), requests: ops, ipam, releases, has_failed }
     }
 
-    /// Returns true once it has converged with the managers, and false after a failed write.
+    /// Runs the workload. Returns true once the daemon has converged with the managers, and false after a failed disk write.
     async fn run_with_faults(self) -> bool {
         tokio::join!(self.run_workload(), self.maintain_pool());
         let Host { id, world, .. } = &self.host;
@@ -211,8 +211,8 @@ impl Daemon {
             cached.networks.values().filter(is_deleted).map(|old| old.name.clone()).collect();
         let mut ipam = self.ipam.borrow_mut();
         if let Some(name) = deleted.iter().find(|name| has_containers(&ipam, name)) {
-            // A lagging manager may be between removal and recreation, and the daemon keeps a network
-            // that is in use.
+            // The view may come from a lagging manager that has seen the network's removal but not its recreation. Like the real daemon,
+            // this one keeps a network that is in use.
             let has_network = |manager: Manager| {
                 manager.machine.view().networks.iter().any(|network| network.name == *name)
             };

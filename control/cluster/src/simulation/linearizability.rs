@@ -102,7 +102,7 @@ struct Search<'a> {
 /// Finds a linearization, or returns the candidates at the end of the longest partial one.
 fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
     let mut search_order: Vec<_> = (0..calls.len()).collect();
-    // A call without a reply is applied only if nothing else explains the other replies.
+    // Unanswered calls are sorted last, so that they are tried only if no other order explains the replies.
     search_order.sort_by_key(|&call| match calls[call].outcome {
         Outcome::Answers(index, _) => index,
         _ => u64::MAX,
@@ -121,7 +121,7 @@ impl Search<'_> {
         let calls = self.calls;
         let remaining = || (0..calls.len()).filter(|&call| !applied[call]);
         let is_answered = |call: &usize| matches!(calls[*call].outcome, Outcome::Answers(..));
-        // The earliest remaining reply. Any call that began after it must come later.
+        // The earliest end time of the remaining answered calls. A call that began after it cannot be linearized next.
         let Some(earliest_end) = remaining().filter(is_answered).map(|call| calls[call].end).min()
         else {
             return true;

@@ -194,7 +194,7 @@ fn allocations_stay_unique_and_linearizable_under_faults() {
     assert!(replies > 5 * count && containers > 5 * count, "hardly anything happens");
 }
 
-/// Runs a scenario with managers that all vote, of which the first one leads.
+/// Runs a scenario in a cluster where all managers are Raft voters and the first manager is the leader.
 fn with_voters(seed: u64, scenario: impl AsyncFnOnce(&World)) {
     run_seeded(seed, async {
         let world = Rc::new(World::default());

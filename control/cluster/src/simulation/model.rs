@@ -1,5 +1,5 @@
-//! The reference model of the allocator, in plain maps. Where the managers have a choice, it
-//! accepts any that takes nothing allocated or quarantined.
+//! The reference model of the allocator, in plain maps. Where the managers may choose freely, the model accepts any choice that overlaps
+//! nothing allocated or quarantined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -249,7 +249,7 @@ impl Network {
         block.map(|block| block.released_at = Some(call.begin)).is_some()
     }
 
-    /// Whether the network may have exactly `count` addresses taken.
+    /// Whether `count` is a possible number of allocated and quarantined addresses in this network.
     fn may_have_taken(&self, count: u128) -> bool {
         let number = |address| match address {
             IpAddr::V4(address) => address.to_bits(),

@@ -38,7 +38,7 @@ pub(super) struct World {
     running: RefCell<BTreeMap<HostId, RunningManager>>,
     /// The hosts without power.
     powered_off: RefCell<BTreeSet<HostId>>,
-    /// The view of each host that may be a manager.
+    /// The cached cluster view of each host that can become a manager.
     views: RefCell<BTreeMap<HostId, View>>,
     /// The blocked paths, as sender and receiver.
     blocked_paths: RefCell<BTreeSet<(HostId, HostId)>>,
@@ -60,7 +60,7 @@ struct RunningManager {
 #[derive(Debug)]
 pub(super) struct MessageLost;
 
-/// The log index and reply, or else the leader if one is known.
+/// The result of submitting a command: its log index and reply, or as the error the current leader, if known.
 type SubmitResult = Result<(u64, Reply), Option<HostId>>;
 
 impl World {

@@ -69,7 +69,7 @@ impl GossipKeyring {
         self.due_step(now).is_some()
     }
 
-    /// Takes the step that is due, with `secret` for a new key. Returns whether the keyring has changed.
+    /// Performs the key rotation step that is due, using `secret` if it adds a key. Returns whether the keyring has changed.
     pub(crate) fn rotate(&mut self, secret: SecretString, now: Duration) -> bool {
         let newest_number = self.keys.last().map_or(0, |key| key.number);
         match self.due_step(now) {
@@ -110,7 +110,7 @@ struct DatagramHeader {
     nonce: [u8; NONCE_LEN],
 }
 
-/// The header bytes that are associated data. The nonce is authenticated anyway.
+/// The number of header bytes used as AEAD associated data. The nonce is excluded, because GCM authenticates it anyway.
 const AAD_BYTES: usize = size_of::<DatagramHeader>() - NONCE_LEN;
 
 #[derive(Debug, Default)]

@@ -46,7 +46,7 @@ pub(crate) fn addresses(
 }
 
 impl Member {
-    /// The member as a peer, with the keys of `[[peer]]`.
+    /// This member as the JSON body of a `[[peer]]` configuration table.
     pub fn as_peer(&self) -> Value {
         let Self { name, underlay, fingerprint, .. } = self;
         json!({ "name": name, "address": underlay, "fingerprint": fingerprint })
@@ -254,7 +254,7 @@ impl MemberTable {
         self.update_cluster_version();
     }
 
-    /// A manager that joins again with a worker's token stays a manager.
+    /// Adds a member, or updates the one with the same fingerprint. A manager that rejoins with a worker's token stays a manager.
     fn admit(&mut self, mut member: Member) -> Result<HostId, MembershipError> {
         let known_host = self.known_by(member.fingerprint);
         let role = known_host.and_then(|host| Some(self.members.get(&host)?.role));

@@ -23,7 +23,7 @@ pub(crate) struct MemberAllocations {
 }
 
 impl State {
-    /// Takes the members, networks, catalog and gossip keys of a view, if that is newer.
+    /// Copies the members, networks, catalog and gossip keys from `view`, if the view is newer than this state.
     pub(crate) fn catch_up_with(&mut self, view: &View) {
         if view.revision <= self.view_revision {
             return;

@@ -37,7 +37,7 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
     }
 }
 
-/// Exhaustive, like [`change_version`], so that a new command does not compile without a version.
+/// The protocol version that introduced an allocation operation. The match is exhaustive, so a new one does not compile without a version.
 fn operation_version(op: &AllocRequest) -> u32 {
     match op {
         _ if CatalogChange::from_request(op).is_some() => CATALOG_VERSION,
@@ -55,7 +55,7 @@ fn operation_version(op: &AllocRequest) -> u32 {
 
 fn change_version(change: &Change) -> u32 {
     match change {
-        // A new cluster has no older members, so this version requirement only delays a CA rotation.
+        // `Found` also rotates the CA. A new cluster has no older members, so this requirement only affects a rotation in an existing one.
         Change::Found { .. } => CA_ROTATION_VERSION,
         Change::Admit(_)
         | Change::Update { .. }

@@ -29,7 +29,8 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Whether no part is older than in `other`, and one is newer. A manager may lag behind the others.
+    /// Whether this revision is strictly newer: no component is lower than in `other`, and one is higher. A lagging manager may have a
+    /// lower one.
     pub(crate) fn is_after(self, other: Self) -> bool {
         let is_newer = self.general > other.general || self.neighbours > other.neighbours;
         is_newer && self.general >= other.general && self.neighbours >= other.neighbours
@@ -79,7 +80,7 @@ impl View {
     /// Each member's identity fingerprint with its host ID and role, by which TLS peers are authenticated.
     pub(crate) fn identities(&self) -> impl Iterator<Item = ([u8; 32], HostClaims)> {
         self.members.iter().map(|(&host, member)| {
-            // A demoted manager takes part in Raft until the others have removed it.
+            // A demoted manager still counts as a manager until it has been removed from the Raft membership.
             let role = if self.keeping.contains(&host) { Role::Manager } else { member.role };
             (member.fingerprint.0, HostClaims { host, role })
         })

@@ -16,7 +16,7 @@ pub(crate) struct Fields<'a> {
     schema: &'static Schema,
     entries: &'a [Entry],
     problems: &'a mut Vec<Problem>,
-    /// The length of `problems` before the first value was read.
+    /// The length of `problems` before this table's first value was read; later entries are errors in its values.
     earlier_problems: usize,
 }
 
@@ -59,13 +59,13 @@ impl<'a> Fields<'a> {
         self.parse(&key)
     }
 
-    /// The value of a key that is required only in combination with other keys.
+    /// Reads a key that is required only in combination with other keys, and reports an error if it is missing.
     pub(crate) fn require<T>(&mut self, mut key: Key<T>, expected: &'static str) -> Option<T> {
         key.spec.required = Some(expected);
         self.parse(&key)
     }
 
-    /// The valid elements of a key that takes one value or a list, or those of its default.
+    /// Reads a key that takes one value or a list, and returns the valid elements, or the elements of its default if it is absent.
     pub(crate) fn list<T>(&mut self, key: Key<T>) -> Vec<T> {
         self.list_with_paths(key).into_iter().map(|(_, value)| value).collect()
     }
@@ -196,7 +196,7 @@ impl<'a> Fields<'a> {
         self.report(Problem::new(Kind::Conflict, path, found.to_string(), expected, ""));
     }
 
-    /// Reports an error for each of `keys` that is present. The message says that it is valid in `valid_context`, not in `context`.
+    /// Reports each of `keys` that is present as not allowed in `context`. The message names `valid_context` as where it is allowed.
     pub(crate) fn forbid(&mut self, keys: &[&str], context: &str, valid_context: &str) {
         for key in keys {
             self.reject_key(key, context, valid_context, &format!("remove `{key}`"));

@@ -155,13 +155,13 @@ pub(crate) use {choice, integer, keys, keywords, serialize_with};
 
 type Parser<T> = fn(&Node) -> Result<T, ValueError>;
 
-/// A declared key whose value, or each element of whose list, is a `T`.
+/// A declared configuration key with its parser. `T` is the type of its value, or of one element if it takes a list.
 pub(crate) struct Key<T> {
     pub(crate) spec: KeySpec,
     pub(crate) parse: Parser<T>,
 }
 
-/// A kind of value: its description in the schema, and its parser, which checks in more detail.
+/// The format of a configuration value: its shape for the JSON schema, and a parser that validates it fully.
 pub(crate) struct Format<T> {
     pub(crate) shape: Shape,
     pub(crate) parse: Parser<T>,

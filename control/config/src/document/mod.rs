@@ -35,7 +35,7 @@ pub(crate) struct Entry {
 #[derive(Debug, Clone)]
 pub(crate) enum Value {
     Text(String),
-    /// The value, or `None` if it overflows 64 bits, and its source text.
+    /// The integer (`None` if it overflows 64 bits) and its source text.
     Integer(Option<i64>, String),
     Boolean(bool),
     /// A type that no key accepts ("float", "datetime", "null"), and the source text.

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use super::{Node, Path, Span};
 
-/// More problems than this are counted, not shown.
+/// The maximum number of errors that a report prints; further ones are only counted.
 const MAX_SHOWN_PROBLEMS: usize = 50;
 /// The reader stops after this many errors, which bounds the cost of a file full of them.
 pub(crate) const MAX_PROBLEMS: usize = 1_000;
@@ -95,7 +95,7 @@ impl Problem {
         Self { at_key: true, ..self }
     }
 
-    /// The key, if there is one, and the category.
+    /// The heading of the error message: the key's path, if there is one, and the error category.
     fn heading(&self) -> String {
         let category = match self.kind {
             Kind::Unreadable => "can't be read",

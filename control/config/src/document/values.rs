@@ -94,7 +94,7 @@ pub(crate) const CIPHER: Format<Cipher> =
         parse(node, "a cipher such as \"aes-128-gcm\"")
     });
 
-/// A parser's error: a [`Problem`] that has no location yet.
+/// An error in parsing one configuration value. It becomes a [`Problem`] once the key's path is attached.
 #[derive(Debug)]
 pub(crate) struct ValueError {
     kind: Kind,
@@ -111,7 +111,7 @@ impl ValueError {
         Self { kind: Kind::BadValue, expected: expected.into(), advice: advice.into() }
     }
 
-    /// Attaches the invalid value and its path.
+    /// Converts the error to a [`Problem`] about the invalid value `node` at `path`.
     pub(crate) fn at(self, path: Path, node: &Node) -> Problem {
         let found = match self.kind {
             Kind::WrongType => format!("{} ({})", node.excerpt(), node.type_name()),

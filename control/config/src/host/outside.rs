@@ -164,7 +164,7 @@ impl Outside {
             internal: true,
             // Without masquerading, the link carries only traffic of published ports.
             isolated: !self.masquerade,
-            // The host forwards packets from arbitrary sources.
+            // Anti-spoofing is off, because the host forwards packets with arbitrary source addresses.
             anti_spoof: false,
             mtu: Mtu::ETHERNET,
             ageing: Interval::from_secs(300),
@@ -200,7 +200,7 @@ fn read_transfer_subnets(fields: &mut Fields<'_>) -> Vec<IpNet> {
     let mut subnets: Vec<IpNet> = Vec::new();
     for (path, subnet) in fields.list_with_paths(OutsideKeys::subnets) {
         let is_same_family = |earlier: &IpNet| earlier.addr().is_ipv4() == subnet.addr().is_ipv4();
-        // heddle and the host need an address each.
+        // A transfer subnet needs two addresses: one for heddle and one for the host.
         if subnets.iter().any(is_same_family) || subnet.prefix_len() == subnet.max_prefix_len() {
             let expected = "one subnet of each IP version, with at least two addresses";
             fields.conflict_at(path, subnet, expected);

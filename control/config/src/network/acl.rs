@@ -188,7 +188,7 @@ fn parse_ports(word: &str) -> Result<RangeInclusive<u16>, BadRule> {
     range.ok_or_else(|| BadRule::Port(word.to_owned()))
 }
 
-/// The canonical form, which parses to the same rule.
+/// Formats the rule in canonical form, which parses back to the same rule.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.allows { "allow" } else { "deny" })?;

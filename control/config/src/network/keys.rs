@@ -121,7 +121,7 @@ keys! {
 
 const VLAN_ID: Format<Vid> = integer!(1, 4094, Vid::new);
 
-/// The range of IEEE 802.1Q-2018, 8.8.3, with the minimum lowered from 10 s for tests.
+/// The MAC ageing time. Its range is that of IEEE 802.1Q-2018, 8.8.3, except that the minimum is 1 s instead of 10 s, for tests.
 const AGEING: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_secs(1)..=Interval::from_secs(1_000_000);
     values::parse_duration(node, "a duration such as \"300s\"", range)

@@ -25,9 +25,9 @@ pub fn derive_mac(
     }
 }
 
-/// The seed of a hashed MAC address. On a host-local network it is the endpoint's name. Names may
-/// repeat on a network that spans hosts, so there it is the first IPv6 address. Endpoints without
-/// addresses, such as those of a trunk, still use the name, which must then be unique on the LAN.
+/// The string to hash for an endpoint's MAC address. On a host-local network it is the endpoint's name. On a network that spans hosts,
+/// where names may repeat, it is the first IPv6 address. Endpoints without addresses, such as those of a trunk, still use the name, which
+/// must then be unique on the LAN.
 pub fn mac_seed(
     network: &Network,
     mut addresses: impl Iterator<Item = IpAddr>,
@@ -53,7 +53,7 @@ pub fn gateway_mac(network: &Network) -> MacAddr {
     default_mac(network, || network.gateways(), &format!("gateway of {}", network.name))
 }
 
-/// Builds a MAC address from 40 bits of a hash that must never change: containers keep their MACs.
+/// Builds a MAC address from 40 bits of a hash of `seed`. The hash must never change, because running containers keep their MACs.
 fn hashed_mac(seed: &str, attempt: u32) -> MacAddr {
     let hash = fnv1a(seed.bytes().chain(attempt.to_be_bytes()));
     let [_, _, _, a, b, c, d, e] = (hash ^ (hash >> 40)).to_be_bytes();

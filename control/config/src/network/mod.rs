@@ -212,8 +212,8 @@ fn read_anti_spoof(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     explicit_value.unwrap_or(Keys::anti_spoof.default() && !is_trunk)
 }
 
-/// Reads `multicast_snooping`. It is off with a parent, whose LAN has its own queriers, and
-/// listeners that this host can't query.
+/// Reads `multicast_snooping`. Snooping is off on a network with a parent device, because that LAN has its own queriers, and multicast
+/// listeners that this host cannot query.
 fn read_multicast_snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     let explicit_value = fields.explicit(Keys::multicast_snooping);
     if parent.is_some() && explicit_value == Some(true) {

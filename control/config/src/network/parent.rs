@@ -120,8 +120,8 @@ impl Parent {
     }
 }
 
-/// Checks the keys of an ipvlan network. MAC address translation needs known IP addresses, and
-/// frames that pass through tc.
+/// Validates the settings of an ipvlan network. Its MAC address translation needs known endpoint IP addresses, and an I/O backend whose
+/// frames pass through the kernel's tc hooks.
 fn check_ipvlan(fields: &mut Fields<'_>, io: Io) {
     if !fields.has("parent") {
         let valid_context = "with `parent`, whose MAC address it shares";

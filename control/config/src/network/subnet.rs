@@ -22,7 +22,7 @@ impl Subnet {
     /// A subnet whose gateway is its first host address, and whose range is the whole prefix.
     pub fn new(prefix: IpNet) -> Self {
         let offset = usize::from(prefix.addr().is_ipv6() && has_network_address(&prefix));
-        // In IPv4, `hosts` leaves out the network address itself.
+        // `IpNet::hosts` skips the network address in IPv4 but not in IPv6.
         Self { prefix, gateway: prefix.hosts().nth(offset), range: prefix }
     }
 
@@ -47,7 +47,7 @@ impl Subnet {
     }
 }
 
-/// Whether the first address of a prefix names the subnet and not a host.
+/// Whether the first address of a prefix is a reserved network address instead of a usable host address.
 fn has_network_address(prefix: &IpNet) -> bool {
     prefix.max_prefix_len() - prefix.prefix_len() > 1
 }

@@ -35,7 +35,7 @@ pub struct Rates {
     pub burst: Option<Size>,
 }
 
-/// The default burst is the rate divided by this: 10 ms of traffic.
+/// Divides the byte rate to give the default burst size, which is 10 ms of traffic.
 const BURSTS_PER_SECOND: u64 = 100;
 /// Lower bound of the default burst in bytes: two GSO packets.
 const MIN_BURST_BYTES: u64 = 2 << 16;

@@ -39,7 +39,7 @@ keys! {
     snaplen: Size = SNAPLEN, json: text::optional(mirror.snaplen.map(|bytes| Size(bytes.into())));
 }
 
-/// The destination port's name, or a table.
+/// The format of `mirror_to`: either the destination port's name, or a table that can also set a filter and a snap length.
 pub(super) const MIRROR_TO: Format<String> =
     Format::new(Shape::AnyOf(&[NAME.shape, Shape::Table(&MIRROR)]), NAME.parse);
 
@@ -48,7 +48,7 @@ const FILTER: Format<(Filter, String)> =
     Format::new(Shape::text("a packet filter", "tcp l4 port 80", "^[0-9A-Za-z:. ]*$"), |node| {
         let expected = "a `heddle capture` filter such as \"tcp l4 port 80\"";
         let text: String = values::parse(node, expected)?;
-        // A mirror has one source port, so the filter can't select a port.
+        // A mirror has only one source port, so `port NAME` conditions are rejected.
         let filter = parse_filter(&[&text], &|_| None);
         Ok((filter.map_err(|error| ValueError::bad_value(expected, error.to_string()))?, text))
     });

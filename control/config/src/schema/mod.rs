@@ -17,7 +17,7 @@ pub struct Schema {
     pub(crate) keys: &'static [KeySpec],
     /// Keys reserved for a later version, which this version rejects as not supported.
     pub(crate) reserved: &'static [&'static str],
-    /// A scalar that may replace the table in a list.
+    /// The scalar that a list may contain as shorthand for this table, such as `80` for a service port.
     pub(crate) short_form: Option<Shape>,
 }
 
@@ -26,13 +26,13 @@ pub struct Schema {
 pub(crate) struct KeySpec {
     pub(crate) name: &'static str,
     pub(crate) shape: Shape,
-    /// Whole sentences, with Markdown links to pages of the manual.
+    /// The key's description: whole sentences, with Markdown links to pages of the manual.
     pub(crate) markdown: &'static str,
-    /// For a required key, the "expected" text of the error if it is missing.
+    /// Set if the key is required: the text that the missing-key error shows as the expected value.
     pub(crate) required: Option<&'static str>,
-    /// `None` if there is no default, or if it is computed from other keys.
+    /// The default value; `None` if there is none, or if it is computed from other keys.
     pub(crate) default: Option<fn() -> Value>,
-    /// Whether a reload leaves the old value in effect.
+    /// Whether a change of this key takes effect only after a restart, and not on a reload.
     pub(crate) needs_restart: bool,
 }
 

@@ -16,7 +16,7 @@ use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::Interval;
 
-/// The timeouts that a conntrack entry can represent.
+/// The range of idle and affinity timeouts, limited to what a conntrack entry can store.
 const TIMEOUTS: RangeInclusive<Interval> = Interval::from_secs(4)..=Interval::from_secs(60 * 3600);
 
 /// How a service distributes and tracks connections.
@@ -128,7 +128,7 @@ impl FromStr for Affinity {
         let error = || BadAffinity(text.to_owned());
         match text.split_once(' ') {
             None if text == "none" => Ok(Self(None)),
-            // The default timeout of Kubernetes' ClientIP affinity.
+            // Three hours is the default timeout of Kubernetes' ClientIP session affinity.
             None if text == "client_ip" => Ok(Self(Some(Interval::from_secs(3 * 3600)))),
             Some(("client_ip", time)) => {
                 let time = time.parse().ok().filter(|time| TIMEOUTS.contains(time));

@@ -62,12 +62,12 @@ pub fn addresses_overlap(a: Option<IpAddr>, b: Option<IpAddr>) -> bool {
     })
 }
 
-/// The address that stands for all addresses of an IP version.
+/// The wildcard address of an IP version: `0.0.0.0` or `::`.
 pub fn unspecified(is_ipv4: bool) -> IpAddr {
     if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
-/// A listener's protocol and scope, and its first and last published port.
+/// A listener's protocol and bind address, and its first and last published port.
 fn claimed_range(listener: Listener) -> Option<((u8, BindAddress), u16, u16)> {
     let (published, ports) = (listener.published?, listener.published_ports()?);
     let scope = published.address.filter(|_| published.is_local);

@@ -213,7 +213,7 @@ impl fmt::Display for Listener {
     }
 }
 
-/// The description of the valid value for the error message, if `published` and `target` are ranges of different lengths.
+/// If `published` and `target` are ranges of different lengths, returns the text that the error shows as the expected value.
 fn length_mismatch(target: PortRange, published: HostPorts) -> Option<String> {
     match (target.count, published.ports) {
         (1, None) => None,

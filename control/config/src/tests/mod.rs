@@ -22,19 +22,19 @@ pub(crate) fn parse(text: &str) -> Result<Config, Report> {
     Config::parse(text, "heddle.toml")
 }
 
-/// The body of a bridge network with further `keys`.
+/// The JSON API body of a bridge network, extended with `keys`.
 pub(crate) fn network_body(keys: Value) -> Value {
     let mut body = json!({ "name": "web", "driver": "bridge", "subnets": ["10.0.9.0/24"] });
     body.as_object_mut().unwrap().append(&mut serde_json::from_value(keys).unwrap());
     body
 }
 
-/// Three lines that declare a bridge network, and then `lines`.
+/// The TOML of a bridge network (three lines), followed by `lines`.
 fn bridge(name: &str, lines: &str) -> String {
     format!("[[network]]\nname = \"{name}\"\ndriver = \"bridge\"\n{lines}\n")
 }
 
-/// Four lines that declare the network `web`.
+/// The TOML of the bridge network `web` (four lines).
 const WEB: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
 /// The line, column, key and kind of each error in a configuration.

@@ -74,7 +74,7 @@ fn remote_mac_defaults_to_the_one_derived_on_its_host() {
     assert_eq!(mac_of(REMOTE), "02:42:0a:00:09:46");
     assert_eq!(mac_of("address = [\"fd00:9::7\", \"10.0.9.7\"]"), "02:42:0a:00:09:07");
     assert_eq!(mac_of("mac = \"02:00:00:00:00:03\""), "02:00:00:00:00:03");
-    // The name is not used, because names may repeat across hosts.
+    // The MAC address does not depend on the endpoint's name, because names may repeat across hosts.
     let mac_with_name = |name: &str| mac_of(&format!("address = \"fd00:9::7\"\nname = \"{name}\""));
     assert_eq!(mac_with_name("x"), mac_with_name("y"));
 }
@@ -257,7 +257,7 @@ fn remote_addresses_must_be_free_and_in_a_subnet() {
         |lines: &str| with_tables(&format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\n{lines}"));
     let message = conflict_message(&with_second_remote(REMOTE), 29, 11, "remote[1].address");
     assert_eq!(message, "an address not used by remote 10.0.9.70 on `b`");
-    // The first remote's default MAC address.
+    // This MAC address collides with the one that the first remote derives from its IP address.
     conflict_message(&with_second_remote("mac = \"02:42:0a:00:09:46\""), 29, 7, "remote[1].mac");
     let colliding_macs = "address = \"10.0.9.3\"\n[[remote]]\nnetwork = \"web\"\npeer = \"b\"\n\
                    mac = \"02:42:0a:00:09:03\"";

@@ -50,7 +50,7 @@ fn parses_untagged_vlan_and_trunk_parents() {
     assert_eq!(trunked.parent, parent("eth1", Io::Auto, Lan::Trunk(trunk)));
     let with_offload = |parent| Parent { prefer_offload: true, ..parent };
     assert_eq!(untagged.parent, parent("eth2", Io::Auto, Lan::Untagged).map(with_offload));
-    // Hosts behind a trunk use their own addresses.
+    // Anti-spoofing is off on a trunk, because the hosts behind it use their own addresses.
     assert!(lan10.anti_spoof && !trunked.anti_spoof && untagged.anti_spoof);
     // On a LAN, heddle does not take the first address as its gateway.
     assert_eq!(lan10.subnets[0].gateway, None);
@@ -181,7 +181,7 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
     let message =
         conflict_message(&(lan.clone() + &port("eth1", "device = \"eth9\"")), "port[0].name");
     assert_eq!(message, "a name not used by the parent of network `lan`");
-    // In another namespace it is another device.
+    // A device of the same name in another namespace does not conflict with the parent.
     parse(&(lan.clone() + &port("p", "device = \"eth1\"\nnetns = \"n\""))).unwrap();
     let same_device = port("p", "device = \"a\"") + &port("q", "device = \"a\"");
     let message = conflict_message(&(lan.clone() + &same_device), "port[1].device");
@@ -190,7 +190,7 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
         + &port("q", "device = \"a\"\nnetns = \"n\"").replace("\"device\"", "\"veth\"");
     assert_eq!(problems(&(lan.clone() + &device_and_veth)).len(), 1);
 
-    // A network made at run time comes after the file's ports.
+    // The conflict is also detected if the network is added after the port, as happens at run time.
     let mut validator = ObjectValidator::default();
     let config = parse(&(lan + &port("p", "device = \"eth2\""))).unwrap();
     validator.add_network(&config.networks[0]).unwrap();
@@ -254,7 +254,7 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
     parse(&with_io("auto", 4095)).unwrap();
     let message = conflict_message(&with_io("af_xdp", 4095), "port[4094].network");
     assert_eq!(message, "at most 4096 MAC addresses on eth1, which uses af_xdp");
-    // Objects that are made at run time come in any order.
+    // The limit also applies if a network is added after the ports, as happens at run time.
     let validator_with = |io: &str, count| {
         let config = parse(&with_io(io, count)).unwrap();
         let mut validator = ObjectValidator::default();

@@ -17,7 +17,7 @@ enum Mutation {
     Value(usize, String),
 }
 
-/// [`FULL`] after at least one mutation.
+/// Generates the example configuration [`FULL`] with at least one random mutation.
 pub(super) fn mutated_config(max_mutations: usize) -> impl Strategy<Value = String> {
     let mutations = prop::collection::vec(mutation(), 1..=max_mutations);
     mutations.prop_map(|mutations| mutations.iter().fold(FULL.to_owned(), mutate))

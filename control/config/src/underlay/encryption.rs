@@ -75,8 +75,8 @@ keys! {
     bytes: Option<Size> = BYTES_OR_AUTO, default: "auto";
 }
 
-/// The range of key ages. Each rekeying costs both hosts a handshake, and recorded traffic is safe
-/// from a later key theft only once the keys are discarded.
+/// The format of the maximum key age. It has a lower bound because each rekeying costs both hosts a handshake, and an upper bound because a
+/// stolen key decrypts all traffic recorded under it.
 const KEY_AGE: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_secs(1)..=Interval::from_secs(30 * 86_400);
     values::parse_in_range(node, "a duration such as \"12h\"", range, "from \"1s\" to \"30d\"")

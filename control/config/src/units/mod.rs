@@ -208,7 +208,7 @@ fn parse_quantity<'t>(
             Err(BadUnit::Ambiguous { text: text.to_owned(), readings })
         }
     }?;
-    // Horner's method, from the last digit on, rounds down exactly.
+    // Evaluating the fraction from its last digit (Horner's method) gives the exact result, rounded down.
     let scaled_fraction =
         fraction.bytes().rfold(0, |sum, digit| (sum + u64::from(digit - b'0') * scale) / 10);
     let integer = integer.parse::<u64>().ok();

@@ -1,6 +1,6 @@
 //! The spellings of units in heddle, Docker, tc and Kubernetes.
 
-/// A unit's size.
+/// The result of looking up a unit suffix: its scale factor, or why it is ambiguous.
 pub(super) enum UnitScale {
     /// A multiple of the smallest unit.
     Factor(u64),
@@ -48,7 +48,7 @@ pub(super) fn bit_rate(unit: &str) -> Option<UnitScale> {
     let bits = match rest {
         "Bps" | "B/s" => 8,
         "bps" | "b/s" => 1,
-        // As in Kubernetes' bandwidth annotations.
+        // A bare prefix such as `10M` means bits per second, as in Kubernetes' bandwidth annotations.
         "" if unit == "k" || unit.starts_with(char::is_uppercase) => 1,
         _ if matches!(&*rest.to_ascii_lowercase(), "bit" | "bit/s" | "bits/s") => 1,
         _ => return None,

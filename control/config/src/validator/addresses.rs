@@ -13,7 +13,7 @@ use crate::{Address, Kind, Network, Path, Problem};
 #[derive(Debug, Clone, Default)]
 pub(super) struct AddressOwners(HashMap<String, NetworkOwners>);
 
-/// The owner of each IP and MAC address in one network, as named in messages.
+/// Maps each IP and MAC address in one network to a description of the object that uses it, for error messages.
 #[derive(Debug, Clone, Default)]
 struct NetworkOwners {
     addresses: HashMap<IpAddr, Arc<str>>,

@@ -271,12 +271,12 @@ impl ObjectValidator {
         self.addresses.remove(&port.network, &port.addresses, port.mac);
     }
 
-    /// Describes the parent device of this name, if there is one.
+    /// If `name` is a network's parent device, returns a description of it for error messages.
     fn parent_named(&self, name: &str) -> Option<String> {
         self.parents.network_on(name).map(|network| format!("the parent of network `{network}`"))
     }
 
-    /// The network that an object refers to, if it is valid. An unknown name is a problem.
+    /// Looks up the network that an object refers to; `None` if it is invalid or unknown. An unknown name adds an error to `problems`.
     fn referenced_network(&self, name: &str, problems: &mut Vec<Problem>) -> Option<&Network> {
         let (network, names) = (self.networks.get(name), self.networks.keys().map(String::as_str));
         problems.extend(network.is_none().then(|| unknown_reference(name, "network", names)));

@@ -1,5 +1,5 @@
-//! Validation of networks that share a parent device: conflicting VLANs and I/O backends, and the
-//! MAC addresses that AF_XDP can serve. Its XDP program redirects only frames for known ones.
+//! Validation of networks that share a parent device: VLAN conflicts, I/O backend conflicts, and the MAC address restrictions of AF_XDP,
+//! whose XDP program redirects only frames for known MAC addresses.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ const _: () = assert!(MAX_MACS == 4096);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ParentIndex(BTreeMap<String, ParentUsage>);
 
-/// Which networks use one parent, and for what.
+/// The VLANs, I/O backend and MAC addresses that networks have claimed on one parent device.
 #[derive(Debug, Clone, Default)]
 struct ParentUsage {
     /// The name of any one network on this parent device, for error messages.

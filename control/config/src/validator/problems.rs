@@ -8,22 +8,21 @@ pub const MAX_OBJECTS: usize = 65_000;
 /// Maximum number of known names searched for a "did you mean" suggestion.
 const MAX_SUGGESTION_CANDIDATES: usize = 256;
 
-/// Fails if there is a problem.
 pub(super) fn problems_to_result(problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
-/// The value of `key` conflicts with another object.
+/// Builds the error for a value of `key` that conflicts with another object.
 pub(super) fn conflict(key: &str, found: impl ToString, expected: impl Into<String>) -> Problem {
     Problem::new(Kind::Conflict, Path::default().key(key), found.to_string(), expected, "")
 }
 
-/// The name under `key` conflicts with another object.
+/// Builds the error for a name under `key` that conflicts with another object.
 pub(super) fn name_conflict(key: &str, name: &str, expected: impl Into<String>) -> Problem {
     conflict(key, format!("`{name}`"), expected)
 }
 
-/// No object of this `kind` has this name. Suggests the closest of `names`.
+/// Builds the error for a reference to a nonexistent object, and suggests the closest of `names`.
 pub(super) fn unknown_reference<'n>(
     name: &str,
     kind: &str,

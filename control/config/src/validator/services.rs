@@ -36,7 +36,7 @@ impl Service {
             let expected = "a network with a gateway, which answers for virtual IP addresses";
             problems.push(conflict("network", network_name(), expected));
         } else if self.is_allocated() && network.overlay.is_some() {
-            // Each host would allocate a different address.
+            // An overlay needs an explicit VIP, because each host would allocate a different one.
             let expected = "an address, the same on every host of the overlay network";
             problems.push(conflict("vip", "nothing", expected));
         }
@@ -44,7 +44,7 @@ impl Service {
             port.published.is_some_and(|published| published.port.is_none() && !published.is_local)
         };
         if let Some(port) = network.overlay.and(self.ports.iter().find(is_auto_ingress_port)) {
-            // Each host would allocate a different port.
+            // An overlay needs an explicit published port, because each host would allocate a different one.
             let expected = "an explicit published port, the same on every host of the overlay \
                 network, or mode = \"host\"";
             problems.push(conflict("ports", format!("\"auto\" for {port}"), expected));

@@ -20,9 +20,9 @@ pub(crate) struct TunnelIndex {
     peers: BTreeMap<String, Option<Peer>>,
     /// The direction, peer and SPI of each static SA.
     sas: BTreeSet<(Direction, String, Spi)>,
-    /// The peer of each address.
+    /// The name of the peer that has each underlay address.
     addresses: HashMap<IpAddr, String>,
-    /// The peer of each certificate.
+    /// The name of the peer that has each certificate fingerprint.
     fingerprints: HashMap<Fingerprint, String>,
     /// The network of each explicit VNI.
     vnis: HashMap<Vni, String>,
@@ -46,7 +46,7 @@ impl TunnelIndex {
         self.peers.contains_key(name)
     }
 
-    /// The problem of a reference to a peer, if there is none of this name.
+    /// Returns an unknown-reference error if no peer has this name.
     pub(crate) fn unknown_peer(&self, name: &str) -> Option<Problem> {
         let peer_names = self.peers.keys().map(String::as_str);
         (!self.is_peer(name)).then(|| unknown_reference(name, "peer", peer_names))
@@ -180,7 +180,7 @@ impl TunnelIndex {
         (reference_address.is_ipv4() != peer.address.is_ipv4()).then(expected)
     }
 
-    /// An address that determines the underlay's IP version, and a description of its owner.
+    /// An address from `[underlay]`, or else from a peer, that fixes the underlay's IP version, and its source for error messages.
     fn ip_version_source(&self) -> Option<(IpAddr, String)> {
         let local = self.underlay.iter().flatten().find_map(|underlay| underlay.address);
         let local = local.map(|address| (address, "[underlay]".to_owned()));

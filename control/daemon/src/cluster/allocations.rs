@@ -154,7 +154,7 @@ impl ClusterState {
 }
 
 impl AllocationRequests {
-    /// Whether a refused request may be sent again.
+    /// Whether any request that the managers refused is due for a retry.
     pub(super) fn has_retry(&self) -> bool {
         self.refusals.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
     }
@@ -290,7 +290,7 @@ impl ClusterState {
     /// need a released port.
     fn port_requests(&self, model: &Model) -> Vec<AllocRequest> {
         let held = self.thread.held().ports;
-        // A port may have been granted for a service that is about to be created.
+        // No port is released while a caller waits for a grant: it may have been granted for a service that is about to be created.
         let mut unused = if self.releases.is_awaited() { Vec::new() } else { held.clone() };
         let mut missing = Vec::new();
         for service in model.services.values().filter_map(|service| resolved_spec(service)) {
@@ -327,7 +327,7 @@ fn may_allocate_addresses(model: &Model, network: &str) -> bool {
         || services.any(|service| service.spec.is_allocated())
 }
 
-/// Returns the service `body` with `port` in its first ingress port of `protocol` that is `auto`.
+/// Returns the service `body` with `port` filled into its first ingress port of `protocol` that has `published = "auto"`.
 pub fn publish(body: &Value, protocol: u8, port: u16) -> Option<Value> {
     let mut service = config::Service::from_json(body.clone()).ok()?;
     let listeners = service.ports.iter_mut().filter(|listener| listener.protocol == protocol);

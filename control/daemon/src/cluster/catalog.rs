@@ -13,7 +13,7 @@ use super::state::SharedState;
 use crate::Kind;
 use crate::error::list;
 
-/// The `host` of a service that belongs to the cluster. It is not a valid name of a host.
+/// The `host` value of a service that is owned by the cluster instead of one host. No real host can have this name.
 pub const CLUSTER_OWNER: &str = "*";
 
 #[derive(Debug, Default)]

@@ -73,7 +73,8 @@ impl ConvergenceProbes {
             match change {
                 Change::EndpointAdded(new) => _ = created_at.insert(new.spec.name.clone(), started),
                 Change::EndpointRemoved(old) => _ = created_at.remove(&old.spec.name),
-                // After a VNI change, other hosts see old endpoints as new.
+                // After a VNI change, other hosts see the existing endpoints as new, so the creation times would give wrong convergence
+                // delays.
                 Change::NetworkChanged { old, new } if old.vni != new.vni => created_at.clear(),
                 _ => {}
             }
@@ -123,7 +124,7 @@ impl ConvergenceProbes {
             }
             let elapsed = now.saturating_duration_since(probe.learned_at);
             if elapsed >= PROBE_TIMEOUT {
-                // A rejected endpoint has already been logged.
+                // The timeout is not logged for a rejected endpoint, because its rejection has already been logged.
                 if let Some(Remote { peer, network, .. }) = remote.map(|remote| &*remote.spec) {
                     warnings.warn(format!(
                         "peer `{peer}` is alive but does not answer probes in network `{network}`: \
@@ -163,7 +164,7 @@ impl ConvergenceProbes {
         check_tunnel(context.switch, egress).is_ok().then_some(reply)
     }
 
-    /// Returns `None` if the reply matches no pending probe.
+    /// Handles the reply to a reachability probe. Returns `None` if it matches no pending probe.
     pub(super) fn on_reply(
         &mut self,
         context: &ProbeContext<'_>,
@@ -188,8 +189,8 @@ impl ConvergenceProbes {
 }
 
 impl ProbeContext<'_> {
-    /// Probes need a gateway to send from, and a local endpoint, without which peers drop this
-    /// host's packets in the network.
+    /// Whether probes can be sent in a network. They need a gateway as their source, and a local endpoint, without which peers drop this
+    /// host's packets.
     fn can_probe(&self, network: &Network) -> bool {
         let mut endpoints =
             self.switch.inventory.model().residents.from(&(network.id, MacAddr::default()));

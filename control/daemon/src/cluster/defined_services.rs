@@ -49,7 +49,7 @@ impl SharedState {
         Some(CatalogChange::RemoveService { name: name.to_owned(), expected })
     }
 
-    /// A service of the cluster, also in a network that this host has not joined.
+    /// Returns a cluster-owned service as JSON, even if this host has not joined its network.
     pub(crate) fn inspect_defined_service(&self, model: &Model, name: &str) -> Option<Value> {
         let spec = self.defined_service(model, name)?.spec.clone().ok()?;
         let mut json = spec.to_json();
@@ -57,7 +57,7 @@ impl SharedState {
         Some(json)
     }
 
-    /// A service of the cluster, unless a local service of that name hides it.
+    /// Looks up a cluster-owned service; `None` if a local service with the same name shadows it.
     pub(super) fn defined_service(&self, model: &Model, name: &str) -> Option<&DefinedService> {
         let applied = model.services.get(name);
         let is_hidden = applied.is_some_and(|service| service.origin != Origin::Cluster);

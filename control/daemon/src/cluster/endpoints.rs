@@ -33,7 +33,7 @@ pub(super) struct Topology {
     pub(super) rejected_peers: BTreeMap<String, Value>,
     /// Remote endpoints whose records have changed and are not applied yet.
     pub(super) pending_endpoints: BTreeSet<EndpointKey>,
-    /// Remote endpoints in conflict, such as one that has moved while its old host still lists it.
+    /// Remote endpoints that were rejected for a conflict, such as one that has moved while its old host still advertises it.
     pub(super) rejected_endpoints: BTreeMap<EndpointKey, Option<Stored>>,
 }
 
@@ -70,7 +70,7 @@ impl Topology {
                 tracing::warn!(key, %error, "cannot apply another host's endpoint yet");
             }
             self.rejected_endpoints.insert(endpoint_key, object);
-            // The previous version of the remote is outdated.
+            // The update was rejected, and the previously applied version of the remote endpoint is outdated, so it is removed.
             if local.object(Kind::Remote, &key).is_some() {
                 let _ = local.set_object(state, Kind::Remote, &key, None);
             }

@@ -16,13 +16,13 @@ use model::{Avoidance, Model};
 use crate::kind::network_with_vni;
 
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(15);
-/// A host is avoided when it has been suspect for this long. Most suspicions are refuted sooner.
+/// Load balancing avoids a host's backends once the host has been suspect for this long. Most suspicions are refuted sooner.
 pub(super) const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GraceReason {
     Dead,
-    /// The host's records come from the cache.
+    /// The host's records were loaded from the cache file, and it has sent none since this host started.
     Unconfirmed,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct RemoteHosts {
     pub(super) records: BTreeMap<HostId, Records>,
     liveness: BTreeMap<HostId, (Liveness, Instant)>,
     grace_periods: BTreeMap<HostId, (GraceReason, Instant)>,
-    /// Excludes hosts that were never alive: only their UDP probes may be blocked.
+    /// When each host went from alive to suspect. Hosts that were never alive are omitted: a firewall may block only their gossip.
     suspect_since: BTreeMap<HostId, Instant>,
 }
 

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use model::Model;
 
-/// The ports that managers choose from.
+/// The range from which the managers allocate ports for `published = "auto"`.
 const AUTO_PORT_RANGE: RangeInclusive<u16> = 30_000..=32_767;
 
 pub(crate) fn free_ingress_port(model: &Model, protocol: u8, chosen: u16) -> u16 {

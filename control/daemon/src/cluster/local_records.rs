@@ -28,8 +28,8 @@ pub(super) fn host_mac(Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> MacAddr
     MacAddr([0x06, a, b, c, d, e])
 }
 
-/// Endpoint records without addresses that stand for this host's kernel, in overlays that have no local endpoint.
-/// Unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it.
+/// Placeholder endpoint records without addresses, which represent this host's kernel in overlays that have no local endpoint. They are
+/// needed because, unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it.
 fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
     let networks = model.networks.values().filter(|network| {
         let has_services = || model.services_of(network.id).next().is_some();
@@ -151,7 +151,7 @@ fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     }))
 }
 
-/// The backends of a service that are labels, each with its alias.
+/// The service's backends that select endpoints by container label, each with the endpoint alias that encodes the label.
 fn labels(service: &Service) -> impl Iterator<Item = (&BackendTarget, &String)> {
     service.spec.backends.iter().filter_map(|backend| match &backend.place {
         target @ BackendTarget::Endpoint(alias) if is_label(alias) => Some((target, alias)),

@@ -105,7 +105,7 @@ impl Topology {
         self.requeue_endpoints(local, state, added_peers.map(|(host, _)| *host));
     }
 
-    /// Removes the old peer of a host whose address has changed: another host may have it now.
+    /// Removes the outdated peer object of a host whose address has changed, because another host may now use the old address.
     fn remove_outdated_peer(
         &mut self,
         local: &mut LocalState,

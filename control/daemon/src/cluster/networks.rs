@@ -44,7 +44,7 @@ impl SharedState {
         Ok(true)
     }
 
-    /// A cluster network that this host has not joined.
+    /// Returns as JSON the definition of a cluster network that this host has not joined.
     pub(crate) fn inspect_network(&self, name: &str) -> Option<Value> {
         let body = network_body(self.network_definition(name)?);
         let mut json = config::Network::from_json(body.clone()).ok()?.to_json();
@@ -57,7 +57,7 @@ impl SharedState {
         self.view.networks.iter().find(|network| network.name == name)
     }
 
-    /// The definition of a cluster network, unless a different local network has its name.
+    /// The cluster's definition of the network `name`; `None` if this host has a local network of that name that does not match it.
     pub(super) fn shared_network(&self, model: &Model, name: &str) -> Option<&NetworkDefinition> {
         let joined = model.networks.get(name);
         self.network_definition(name).filter(|definition| {
@@ -126,7 +126,7 @@ impl ClusterSync {
         Kind::Network.check(&mut body)?;
         local.set_object(&mut self.state, Kind::Network, name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
-        // The addresses of the cluster's services are reserved before anything else can get them.
+        // Cluster-owned services are applied first, so that their VIPs are reserved before any local object can be assigned them.
         self.services.invalidate();
         self.services.apply(local, &mut self.state);
         Ok(())
@@ -192,7 +192,7 @@ impl ClusterSync {
         self.services.remove_in(local, &mut self.state, network);
         let in_network = cluster_remotes(local).filter(|(_, body)| body["network"] == network);
         for key in in_network.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            // A remote that remains makes the network's removal fail, which reports the error.
+            // The error is ignored: if a remote endpoint remains, the removal of the network fails and reports that.
             let _ = local.set_object(&mut self.state, Kind::Remote, &key, None);
         }
         self.state.networks_changed = true;
@@ -253,7 +253,7 @@ pub(super) fn create_request(
     }
 }
 
-/// The keys of `[[network]]` for a cluster network.
+/// Converts a cluster network's definition to the JSON body of a `[[network]]` configuration table.
 pub(super) fn network_body(definition: &NetworkDefinition) -> Value {
     let settings = serde_json::from_str(&definition.settings).ok().filter(Value::is_object);
     let mut body = settings.unwrap_or_else(|| json!({}));

@@ -8,7 +8,7 @@ use super::networks::network_body;
 use super::state::SharedState;
 use crate::reconcile::LocalState;
 
-/// Why an overlay does not connect this host to the cluster.
+/// The reason why endpoints of an overlay on this host could not reach the rest of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]

@@ -87,7 +87,7 @@ fn write(local: &LocalState, state: &ClusterState, services: &RemoteServices) ->
             removed => removed,
         };
     }
-    // Plugin data is only valid while its host is alive.
+    // Plugin data other than swarm tasks is not cached, because it is valid only while the host that published it is alive.
     let is_cached =
         |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
     let hosts = state.hosts.records.iter().map(|(&host, records)| {
@@ -101,5 +101,6 @@ fn write(local: &LocalState, state: &ClusterState, services: &RemoteServices) ->
 
 const FILE_NAME: &str = "cluster-records.json";
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
-/// Writing takes at most a fiftieth of the control thread's time.
+/// The interval between cache writes is at least this multiple of the last write's duration, which caps them at 2 % of the control thread's
+/// time.
 const INTERVAL_FACTOR: u32 = 50;

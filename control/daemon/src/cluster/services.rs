@@ -29,11 +29,11 @@ use crate::{Error, Kind};
 
 /// Maximum services, and failing backends, accepted from one host.
 const MAX_SERVICES_PER_HOST: usize = 10_000;
-/// The most service changes that are applied one by one.
+/// The maximum number of service changes that are applied incrementally. Beyond this, the whole model is replanned.
 const MAX_INCREMENTAL_CHANGES: usize = 16;
-/// How much of a possibly invalid name is logged.
+/// The maximum number of characters logged from an untrusted service name.
 const MAX_LOGGED_NAME_CHARS: usize = 64;
-/// The most excluded services that are logged at once.
+/// The maximum number of newly excluded services that are logged per update.
 const MAX_LOGGED_EXCLUSIONS: usize = 10;
 
 /// The services that other hosts advertise, and which of them are applied on this host.
@@ -197,7 +197,7 @@ impl SharedState {
         if is_overlay && service.is_allocated() && !self.view.members.is_empty() {
             let vips = inventory.free_for(&service, since_epoch());
             let vips = vips.map_err(|error| Error::Plan(vec![error]))?;
-            // If there is none, the plan reports the reason.
+            // If no VIP is free, the body stays unchanged, and planning reports the error.
             if !vips.is_empty() {
                 body["vip"] = json!(vips);
             }
@@ -296,10 +296,11 @@ impl RemoteServices {
             let title = service.title();
             let Err(error) = self.put_service(local, state, service) else { continue };
             if !self.closing.is_empty() {
-                // A withdrawn service may still have its address or port.
+                // The service is not excluded yet, because a withdrawn service whose connections are being reset may still hold its VIP or
+                // port.
                 continue;
             }
-            // The previous version of the service is outdated.
+            // The update was rejected, and the previously applied version of the service is outdated, so it is removed.
             self.remove_service(local, state, &name);
             let reason = match error {
                 Error::Clash { problem, .. } => problem.to_string(),
@@ -327,7 +328,7 @@ impl RemoteServices {
             }
             match next {
                 None => self.remove_service(local, state, name),
-                // The caller repeats this, and handles its error.
+                // An error is ignored here, because the caller applies the same service again and handles the error then.
                 Some(next) => _ = self.put_service(local, state, next.clone()),
             }
             finished.insert(name.clone());

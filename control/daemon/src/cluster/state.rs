@@ -37,7 +37,7 @@ pub(crate) struct ClusterState {
     pub(super) shared: SharedState,
     pub(super) swarm: SwarmNode,
     pub(super) tunnels: TunnelMonitor,
-    /// `None` outside a cluster.
+    /// The records that this host last published; `None` outside a cluster.
     pub(super) published: Option<PublishedRecords>,
     pub(super) releases: PendingReleases,
     pub(super) warnings: WarnOnce,
@@ -99,7 +99,7 @@ impl ClusterState {
         }
     }
 
-    /// The plugin data that live hosts have in a table.
+    /// The plugin data records that other live hosts have published in `table` of `network`.
     pub(crate) fn remote_plugin_data(&self, model: &Model, network: &str, table: &str) -> Table {
         let (vni, mut values) = (vni_of(model, network), Table::new());
         let decode = |text| String::from_utf8(BASE64_STANDARD.decode(text).ok()?).ok();
@@ -161,7 +161,7 @@ impl ClusterState {
         let hosts = self.hosts.hosts_to_avoid(now);
         let peers = hosts
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
-        // A later entry for a peer replaces an earlier one.
+        // If a peer is listed twice, the later entry wins, so host liveness overrides a blocked tunnel.
         let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
         let Some(plan) = local.switch.inventory.avoid(peers) else { return };
         let result = local.switch.carry_out(plan);

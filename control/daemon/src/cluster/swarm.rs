@@ -89,7 +89,7 @@ impl SharedState {
         result
     }
 
-    /// `None` if the definition is up to date.
+    /// The catalog change for one swarm service; `None` if the catalog's definition is up to date.
     fn swarm_change(
         &self,
         model: &Model,
@@ -106,7 +106,7 @@ impl SharedState {
             return Ok(None);
         }
         if old_origin.is_none_or(|old| old.swarm != origin.swarm) {
-            // The same service may exist already: before protocol 2, a host owned it.
+            // The same service may already exist with a single host as its owner, as it did before cluster protocol version 2.
             let applied = model.services.get(&spec.name);
             let existing = old_spec.or(applied.map(|service| &*service.spec));
             if existing.is_some_and(|existing| !is_same_service(existing, &spec)) {

@@ -1,5 +1,5 @@
-//! This host as a node of a swarm: the swarm's nodes among the members, the address that the swarm
-//! advertises, and the addresses that it assigns.
+//! This host's state as a Docker swarm node: which swarm node runs on each cluster member, the address that the swarm advertises for this
+//! host, and the networks whose addresses the swarm assigns.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -176,7 +176,7 @@ impl AnnouncedTasks {
         self.known_endpoints.extend(addresses.iter().map(|net| (vni, net.addr())));
     }
 
-    /// Ignores a value that this version cannot parse.
+    /// Parses and stores one task announcement. A value that this version cannot parse is ignored.
     fn insert(&mut self, vni: u32, value: &[u8]) {
         let Ok(task) = serde_json::from_slice::<Announcement>(value) else { return };
         self.addresses.entry((vni, task.service.clone())).or_default().push(task.address);

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::testing::TestDaemon;
 
-/// An underlay that waits for its device, a network over it, and an endpoint.
+/// A test configuration with an underlay whose device does not exist, an overlay network and one endpoint.
 pub(super) const OVERLAY: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 5000\n\
                    subnets = [\"10.9.0.0/24\"]\n\
@@ -68,7 +68,7 @@ impl TestDaemon {
         self.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
     }
 
-    /// Avoids the hosts that count as unreachable after `delay`.
+    /// Updates the hosts that load balancing avoids, as if `delay` had passed.
     pub(super) fn avoid_unreachable(&mut self, delay: Duration) {
         self.daemon.cluster.state.avoid_unreachable(&mut self.daemon.local, Instant::now() + delay);
     }

@@ -344,7 +344,7 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     assert_eq!(count(&node), per_host + 197 - 1);
     println!("figure: many changes take {bulk_time:.2?}, and one alone {single_time:.2?}");
     assert!(single_time < bulk_time / 4, "a single change must not need a full plan");
-    // Only planning detects the conflict with the local endpoint.
+    // The conflict with the local endpoint passes validation, and is detected only when the change is planned.
     assert_one_rejected(&node);
 }
 

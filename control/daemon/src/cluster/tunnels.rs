@@ -25,12 +25,12 @@ use crate::path_probes::{egress, tunnel_total};
 const MIN_PEER_VERSION: u32 = 2;
 /// A tunnel is blocked when the probes of this many consecutive ticks are lost.
 const MAX_LOST_ROUNDS: u32 = 3;
-/// Probes per tick after a loss, each for another endpoint if the peer has that many.
+/// The number of probes per tick after a loss. Each targets a different endpoint, if the peer has enough of them.
 const PROBES_PER_RETRY: usize = 3;
 /// How long an answer is valid: a tunnel in use is probed at every second tick.
 const ANSWER_LIFETIME: Duration = Duration::from_millis(1500);
-/// A tunnel is in use if it has sent in two ticks that are at most this far apart. A retransmitted
-/// SYN does that, and a periodic multicast report does not.
+/// A tunnel counts as in use if it has transmitted in two ticks at most this far apart. A retransmitted SYN meets this condition, and a
+/// periodic multicast report does not.
 const TRAFFIC_WINDOW: Duration = Duration::from_secs(5);
 
 /// The tunnels to live members in the networks that have services.
@@ -58,7 +58,7 @@ struct ProbeState {
 }
 
 impl TunnelMonitor {
-    /// Must be called when the model, the members or their liveness change.
+    /// Marks the set of monitored tunnels as outdated. Call it when the model, the members or their liveness change.
     pub(super) fn invalidate(&mut self) {
         self.is_outdated = true;
     }
@@ -89,8 +89,7 @@ impl TunnelMonitor {
         self.send(switch, frames);
     }
 
-    /// Sends probes or answers, which must not count as traffic: two hosts would probe each other
-    /// forever.
+    /// Sends probes or probe replies, and excludes them from the traffic count: otherwise two hosts would probe each other forever.
     pub(super) fn send(&mut self, switch: &Switch, frames: Vec<Outgoing>) {
         for Egress { port, .. } in frames.iter().filter_map(|frame| frame.to) {
             let tunnels = self.tunnels.range_mut((port, false)..=(port, true));
@@ -119,7 +118,7 @@ impl TunnelMonitor {
     /// The peers with a blocked tunnel, by name.
     pub(super) fn peers_to_avoid(&self) -> impl Iterator<Item = (String, Avoidance)> {
         let is_blocked = |key| self.tunnels.get(&key).is_some_and(|(_, state)| state.is_blocked());
-        // A blocked tunnel is probed at every tick.
+        // A blocked tunnel is probed at every tick, so the scan is skipped if the last tick sent no probes.
         let tunnels = self.tunnels.values().take_while(|_| self.is_probing);
         tunnels.filter(|(_, state)| state.is_blocked()).map(move |(Path { peer, .. }, _)| {
             let (vxlan, esp) = (is_blocked((peer.id, false)), is_blocked((peer.id, true)));
@@ -154,7 +153,7 @@ impl ProbeState {
         self.unanswered_probes
     }
 
-    /// Returns whether a probe was waiting for the answer.
+    /// Records a probe reply. Returns whether an unanswered probe was outstanding.
     fn on_answer(&mut self, now: Instant) -> bool {
         let was_expected = self.unanswered_probes > 0;
         self.unanswered_probes -= usize::from(was_expected);

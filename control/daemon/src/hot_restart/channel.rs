@@ -133,7 +133,8 @@ impl HandoffChannel {
         {
             return false;
         }
-        // An exiting process closes its files one by one, so end of file is not enough.
+        // End of file does not prove that the process has released everything, because it closes its files one by one. So wait on its
+        // pidfd.
         let process = self.peer_pid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let timeout = self.0.read_timeout().ok().flatten();
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());

@@ -32,7 +32,7 @@ impl StateTransfer<'_> {
     ) -> Result<(HandoffState, Vec<SaEnd>), super::Error> {
         let Self { local, cluster } = self;
         let keys = local.keys.stop();
-        // The key exchange has stopped, so these are its last SAs.
+        // The key exchange thread has stopped, so the queued batches are its last SA changes. They are applied before the export.
         let queued = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
         local.switch.agree(queued).map_err(Error::Switch)?;
         // The new process starts its own cluster thread.

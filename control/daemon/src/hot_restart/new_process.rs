@@ -100,8 +100,7 @@ impl OldProcess {
         plane.resume()?;
         let pause = monotonic().saturating_sub(started);
         let pause_ns = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
-        // No rollback from here: if this message is lost, the old process has exited or kills this
-        // one.
+        // A send error is ignored: if this message is lost, the old process has either exited or will kill this one.
         let _ = self.0.send_message(&HandoffMessage::Forwarding { pause_ns });
         Ok(pause)
     }

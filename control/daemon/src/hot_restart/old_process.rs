@@ -114,7 +114,7 @@ fn switch_over(
     match new_process.start_forwarding(&encode_sa_counters(started, &sa_counters)) {
         Ok(pause) => Ok((pause, sa_counters)),
         Err(error) => {
-            // Two processes that encrypt with one key would repeat nonces.
+            // The new process is killed before this one resumes, because two processes that encrypt with the same key would repeat nonces.
             new_process.kill();
             roll_back(plane, sa_ends, &sa_counters)?;
             Err(error)
@@ -157,7 +157,7 @@ impl NewProcess {
     /// Waits for the first message, and returns the new process's version.
     fn receive_hello(&mut self) -> Result<String, Error> {
         match self.receive_message(HELLO_TIMEOUT)? {
-            // A rollback can kill only a direct child.
+            // The sender must be this process's direct child, because a rollback can kill no other process.
             HandoffMessage::Hello { pid, .. } if pid != self.pid() => Err(Error::Indirect(pid)),
             HandoffMessage::Hello { version, adopts_flows, .. } => {
                 self.adopts_flows = adopts_flows;

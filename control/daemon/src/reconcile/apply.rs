@@ -182,7 +182,7 @@ impl LocalState {
         Ok(())
     }
 
-    /// Only the drain start times of this host's own services are stored.
+    /// Whether a drain record belongs to one of this host's own services. Only those records are stored.
     fn is_local_drain(&self, plan: &Plan, record: &DrainRecord) -> bool {
         let [current, next] =
             [self.model(), plan.next.model()].map(|model| model.services.get(&record.service));
@@ -190,7 +190,7 @@ impl LocalState {
     }
 }
 
-/// Whether a socket of the host may have one of the published ports that a plan allocates.
+/// Whether a socket of another process on this host may be using one of the published ports that `plan` allocates.
 fn allocates_used_port(plan: &Plan) -> bool {
     let mut ports =
         plan.published.iter().filter_map(|record| Some((record.listening.1, record.port?)));

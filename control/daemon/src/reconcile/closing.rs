@@ -48,7 +48,7 @@ impl LocalState {
         waiting
     }
 
-    /// Ends [`close_services`](Self::close_services), whether or not the services have been changed.
+    /// Lets services that [`close_services`](Self::close_services) has closed accept connections again, whether or not they were changed.
     pub(crate) fn reopen_services(&mut self, names: &BTreeSet<String>) {
         self.closed.iter_mut().for_each(|closed| closed.names.retain(|name| !names.contains(name)));
         self.closed.retain(|closed| !closed.names.is_empty());

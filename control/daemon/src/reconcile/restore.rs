@@ -90,7 +90,7 @@ impl LocalState {
                 }
                 full => {
                     let full = full?;
-                    // The previous process may have had another configuration.
+                    // Inherited cluster objects may not fit the plan, because the previous process may have had a different configuration.
                     if !self.drop_unplanned_cluster_objects(full.plan.next.model()) {
                         break full;
                     }

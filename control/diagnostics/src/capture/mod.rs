@@ -65,7 +65,7 @@ const ALL_PORTS: &str = "all";
 
 /// A running packet capture, which lasts until [`Capture::stop`].
 pub struct Capture {
-    /// The port; `None` for every port.
+    /// The port that is captured; `None` if all ports are.
     selected: Option<SelectedPort>,
     recordings: Vec<Recording>,
     file: Pcapng,
@@ -74,7 +74,6 @@ pub struct Capture {
     last_tables: Option<Arc<Tables>>,
     remaining_frames: Option<u64>,
     start_time: Duration,
-    /// A reusable buffer for the current frame.
     frame: Vec<u8>,
 }
 
@@ -236,7 +235,7 @@ impl Capture {
 }
 
 impl SelectedPort {
-    /// The port of this name, or `None` for all.
+    /// Looks up the port `name`. Returns `None` if the name is `all`, which selects every port.
     fn named(switch: &Switch, name: &str) -> Result<Option<Self>, FilterError> {
         if name == ALL_PORTS {
             return Ok(None);

@@ -19,7 +19,7 @@ use pipelines::observe::capture::{Event, Record};
 
 use crate::trace::drop_text;
 
-/// A pcapng writer that buffers its blocks until they are taken.
+/// A pcapng writer that buffers its blocks in memory until the caller collects them.
 pub(super) struct Pcapng {
     writer: PcapNgWriter<Vec<u8>>,
     /// The wall-clock time at which the workers' clock was zero.
@@ -176,7 +176,7 @@ mod tests {
         code | u32::try_from(length).unwrap() << 16
     }
 
-    /// A block of this type, with its length in front of and behind the body.
+    /// Builds a pcapng block of type `kind`. The block's length precedes and follows its body.
     fn block(kind: u32, body: &[&[u32]]) -> Vec<u32> {
         let body = body.concat();
         let length = 4 * u32::try_from(body.len() + 3).unwrap();
@@ -194,7 +194,7 @@ mod tests {
     fn section_and_interface_blocks_match_the_format() {
         let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
-        // Magic, version 1.0, unknown length of the section, shb_userappl.
+        // The section header's body: byte-order magic, version 1.0, unspecified section length, and the `shb_userappl` option.
         let head = [0x1a2b_3c4d, 1, u32::MAX, u32::MAX, option(4, application.len())];
         assert_eq!(words(&file.take()), block(0x0a0d_0d0a, &[&head, &text(application), &[0]]));
 

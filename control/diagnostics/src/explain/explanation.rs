@@ -67,7 +67,7 @@ impl Explanation {
         let to = egress_ports(events);
         let passes = match verdict {
             Some(Verdict::Forward(_) | Verdict::Flood(..)) => !to.is_empty(),
-            // A rejected packet also gets a reply, so check the drops.
+            // A rejected packet also gets a reply, so the verdict alone is not enough: the packet passes only if no drop was recorded.
             Some(_) => drops.is_empty(),
             None => false,
         };
@@ -104,7 +104,7 @@ impl Explanation {
         };
         let note = self.note.iter().map(|note| format!("note: {note}"));
         let advice = self.drops.iter().flat_map(|Dropped { reason, sentence, remedy }| {
-            // Most traces already contain the description.
+            // Omit the drop reason's description if a trace line already contains it, as it usually does.
             let is_in_trace = trace_lines.iter().any(|line| line.contains(sentence));
             let description = (!is_in_trace).then(|| format!("  {reason}: {sentence}"));
             description.into_iter().chain([format!("  to pass: {remedy}")])

@@ -231,7 +231,7 @@ pub(super) fn build_packet(
         .ok_or(RequestError::Versions(ends[0].ip(), ends[1].ip()))
 }
 
-/// A flow whose sender is inside a network.
+/// A flow to simulate whose sender is inside one of heddle's networks.
 struct InternalFlow<'m> {
     model: &'m Model,
     ingress: IngressPort<'m>,
@@ -244,7 +244,7 @@ struct InternalFlow<'m> {
 
 enum NextHop {
     Mac(MacAddr),
-    /// The sender first has to resolve this address.
+    /// The next hop's MAC address is unknown, so the sender first has to resolve this IP address by ARP or ND.
     Unknown(IpAddr),
 }
 
@@ -357,7 +357,7 @@ fn segment_and_vlan(
         _ => None,
     };
     match (ingress, &network.trunk) {
-        // A network with several VLANs defaults to the native one.
+        // Without a requested VLAN, a network that has several uses the trunk's native VLAN.
         (_, Some(trunk)) => {
             let first_segment = || trunk.segments().next().map(|(segment, _)| segment);
             let native = Some(trunk.segment(0)).filter(|segment| *segment != SegmentId::NONE);

@@ -79,7 +79,7 @@ pub struct Simulator {
     paths: PeerPaths,
     /// The devices, routes and NAT rules that heddle configures in the host's kernel, if any.
     host: Option<(Setup, Networks)>,
-    /// Ports that have a device.
+    /// The ports that have a device, as opposed to those still waiting for one.
     active_ports: Vec<PortId>,
     now: Nanos,
     live: Option<LiveState>,
@@ -210,7 +210,7 @@ impl Simulator {
         Some(self.model.endpoints.values().find(|endpoint| endpoint.id == port)?.mac)
     }
 
-    /// An offline engine with copies of the state that concerns the packet.
+    /// Builds an offline engine with private copies of the FDB and conntrack entries that the simulated packet can match.
     fn engine(
         &self,
         input: &IngressFrame,
@@ -258,7 +258,7 @@ impl Simulator {
     }
 }
 
-/// Whether a TCP connection has these ends, in either direction.
+/// Whether a conntrack entry is a TCP connection between the sockets `source` and `destination`, in either direction.
 fn has_tcp_endpoints(connection: &Connection, [source, destination]: [SocketAddr; 2]) -> bool {
     let [client, service, backend] =
         [connection.client, connection.service, connection.backend].map(SocketAddr::from);

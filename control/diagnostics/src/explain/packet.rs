@@ -10,7 +10,7 @@ use zerocopy::IntoBytes;
 
 use super::request::Protocol;
 
-/// A source and a destination.
+/// A pair of addresses or sockets, in the order source, destination.
 pub(super) type Ends<T> = [T; 2];
 
 pub(super) fn frame(

@@ -41,7 +41,7 @@ pub(crate) struct FrameTrace {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FrameOutcome {
-    /// The verdict. It is also a drop if no copy of the frame was transmitted.
+    /// The pipeline's verdict on the frame, or a drop if no copy of the frame was transmitted.
     pub(super) verdict: Verdict,
     /// The drop reason of the frame or a copy; the first one if a flood had several.
     pub(super) reason: Option<Reason>,
@@ -62,7 +62,7 @@ pub(crate) struct OfflineEngine {
     events: Consumer<TraceEvent>,
     host: SteppedHost,
     batch: Vec<Packet>,
-    /// The second of the last FDB sweep; `None` before the first frame.
+    /// The time of the last FDB ageing sweep, in seconds; `None` before the first frame.
     last_sweep: Option<Tick>,
 }
 
@@ -92,7 +92,7 @@ impl OfflineEngine {
         let tables = Publication::new(Arc::new(tables), 1);
         let (host_pool, pool) = (pools.remove(1), pools.remove(0));
         let mut switch = Switch::new(state(Arc::clone(&fdb)), tables.subscribe(pool.owner())?);
-        // Each copy has two events: its tagging and its transmission.
+        // Size the trace ring for two events per flooded copy: one for its VLAN tagging and one for its transmission.
         let (producer, events) =
             RingBuffer::new(2 * model.ports().count() + MAX_EVENTS_PER_VERDICT * (1 + BATCH));
         switch.follow(Some(Tracer::new(Filter::default(), producer)));
@@ -172,7 +172,7 @@ impl OfflineEngine {
         let drops_before = self.drop_counts(port);
         match Packet::holding(self.engine.pool(), port, bytes) {
             Ok(packet) => self.batch.push(packet),
-            // Real ports count an oversized frame in the same way.
+            // Count a frame that does not fit into a buffer as an ingress drop, as real ports do.
             Err(reason) => return self.count_drop(port, reason),
         }
         self.engine.process(port, &mut self.batch, time);

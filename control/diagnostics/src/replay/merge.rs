@@ -26,9 +26,9 @@ pub(super) struct Frame {
 #[derive(Default)]
 pub(super) struct Merge {
     sources: Vec<InputCapture>,
-    /// The time of each source's next frame.
+    /// A min-heap of the timestamp of each capture's next frame, with that capture's index in `sources`.
     next: BinaryHeap<Reverse<(Nanos, usize)>>,
-    /// Frames taken so far, by port.
+    /// The number of frames returned so far for each ingress port.
     frame_counts: BTreeMap<PortId, u64>,
 }
 

@@ -1,5 +1,4 @@
-//! A small corpus: frames by etherparse, captures by pcap-file, replayed under a configuration of
-//! three networks.
+//! Replay tests on a configuration of three networks. The frames are built with `etherparse`, and the captures with `pcap-file`.
 
 mod overlays;
 mod services;
@@ -92,7 +91,7 @@ impl Replay {
         (summary, String::from_utf8(lines).unwrap())
     }
 
-    /// The frames that left by a port, each with its nanoseconds since the start.
+    /// The frames transmitted on `port`, each with its time in nanoseconds since the start of the captures.
     fn output_of(&self, port: &str) -> Vec<(u64, Vec<u8>)> {
         let file = File::open(self.options.out.join(format!("{port}.pcap"))).unwrap();
         let mut reader = PcapReader::new(file).unwrap();
@@ -235,7 +234,7 @@ const EXPECTED: [Expected; 20] = [
     ("a", 0, "forward", None, &["b"]),
     ("b", 0, "forward", None, &["a"]),
     ("b", 1, "forward", None, &["a"]),
-    // Last seen 301 s ago, which exceeds the network's ageing time.
+    // The destination MAC address was last seen 301 s ago, so its FDB entry has aged out and the frame is flooded.
     ("b", 2, "flood", None, &["a", "c"]),
     ("c", 0, "forward", None, &["b"]),
     ("b", 3, "forward", None, &["c"]),
@@ -316,7 +315,7 @@ fn equal_timestamps_keep_the_order_of_the_inputs() {
         let port = |line| serde_json::from_str::<Value>(line).unwrap()["port"].to_string();
         lines.lines().map(port).collect()
     };
-    // A timestamp that steps back within a capture counts as the previous one.
+    // A frame whose timestamp is earlier than its predecessor's in the same capture gets the predecessor's timestamp.
     assert_eq!(order(&replay), ["\"b\"", "\"a\"", "\"a\"", "\"c\""]);
     replay.options.inputs.reverse();
     assert_eq!(order(&replay), ["\"c\"", "\"a\"", "\"a\"", "\"b\""]);

@@ -66,9 +66,9 @@ impl Names {
 /// the left margin, and its steps are indented below.
 #[derive(Debug, Clone, Copy)]
 pub struct TraceLine<'a> {
-    /// The record.
+    /// The trace event to format.
     pub told: &'a TraceEvent,
-    /// The names to use.
+    /// The port and network names that replace the numbers in the event.
     pub names: &'a Names,
 }
 

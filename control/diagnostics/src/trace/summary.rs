@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 /// The first bytes of a frame, and the parsed layers of the whole frame.
 #[derive(Debug, Clone, Copy)]
 pub struct FrameSummary<'a> {
-    /// The offsets of its headers.
+    /// The offsets of the frame's headers.
     pub layers: Layers,
     /// The start of the frame.
     pub bytes: &'a [u8],

@@ -72,8 +72,8 @@ impl Access {
     }
 }
 
-/// The source subnets that the kernel sees from heddle in the IP version of `transit`: the routed
-/// subnets, or else only heddle's own SNAT address.
+/// The source subnets of the packets that heddle passes to the kernel, in the IP version of `transit`: the routed subnets or, without any,
+/// heddle's own SNAT address.
 fn sources(setup: &Setup, transit: &Transit) -> Vec<IpNet> {
     let subnets = setup.subnets.iter().filter(|subnet| !subnet.is_internal);
     let subnets = subnets.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());

@@ -59,7 +59,7 @@ impl Blocker {
             && packet.connection == Connection::New;
         let fix = match uses_zones {
             true => firewalld_fix(table, &self.chain, packet),
-            // An appended rule overrides only the chain's policy.
+            // Suggest appending an accept rule only if the chain's policy drops the packet: it cannot override an earlier rule.
             false => self.rule.is_none().then(|| append_command(table, &self.chain, packet, stage)),
         };
         Self { fix: fix.unwrap_or_default(), ..self }
@@ -97,7 +97,7 @@ enum Scope {
     Service,
     /// Replies and published ports that leave by the output device.
     Output,
-    /// Before routing: replies.
+    /// Reply packets, in the prerouting hook.
     Replies,
     /// Before routing: packets from the input device for the host's addresses, by protocol and port.
     LocalDestination,
@@ -178,7 +178,7 @@ fn firewalld_fix(table: &Table, chain: &str, packet: &Packet) -> Option<String> 
     })
 }
 
-/// The name of the packet's protocol, and the side and number of the server's port, if it has one.
+/// The packet's protocol name, which port field holds the server's port, and that port's number; `None` if it has no such port.
 fn service(packet: &Packet) -> Option<(&'static str, &'static str, u16)> {
     let name = match packet.protocol {
         protocol::TCP => "tcp",

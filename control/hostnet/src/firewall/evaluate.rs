@@ -49,7 +49,7 @@ impl Table {
             evaluation.base_chain(name, chain.drops)
         };
         let certain_stage = stage(false);
-        // A NAT chain sees no replies. The rule listing lacks the chain's type, so infer it from the priority and the actions.
+        // Reply packets skip NAT chains. The rule listing lacks the chain's type, so infer it from the priority and the actions.
         let may_be_skipped = packet.connection == Connection::Reply
             && (certain_stage.has_nat_priority()
                 || chain.rules.iter().any(|rule| rule.action == Action::Translate));
@@ -70,7 +70,7 @@ struct Evaluation<'a> {
     table: &'a Table,
     packet: &'a Packet,
     stage: &'a Stage,
-    /// Each chain is evaluated once, so the time is linear in the number of rules.
+    /// Caches each chain's verdicts, so that evaluation time is linear in the number of rules.
     visited: HashMap<&'a str, Verdicts<'a>>,
 }
 
@@ -100,7 +100,7 @@ impl<'a> Evaluation<'a> {
         if let Some(verdicts) = self.visited.get(name) {
             return *verdicts;
         }
-        // The kernel rejects loops, but a listing that raced with a change can contain one.
+        // Insert a placeholder to stop recursion: the kernel rejects jump loops, but a listing that raced with a change can contain one.
         self.visited.insert(name, Verdicts { returns: true, ..Verdicts::default() });
         let verdicts = self.rules(name);
         self.visited.insert(name, verdicts);
@@ -159,7 +159,7 @@ impl Rule {
 }
 
 impl Condition {
-    /// `None` if the result is unknown.
+    /// Whether the packet at `stage` meets the condition; `None` if that is unknown.
     pub(super) fn holds(&self, stage: &Stage) -> Option<bool> {
         match self {
             Self::Constant(result) => Some(*result),

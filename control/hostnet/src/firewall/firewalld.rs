@@ -63,7 +63,7 @@ fn reconcile_device(
     Ok(false)
 }
 
-/// Returns false if the device has another zone.
+/// Binds the device to firewalld's zone `trusted`. Returns false if the device is already in another zone.
 fn bind(device: &str) -> Result<bool, ProgramError> {
     let program = Program::find("firewall-cmd")?;
     let arguments = ["--zone=trusted", &format!("--add-interface={device}")];

@@ -13,9 +13,9 @@ use super::shared_link::device_names;
 pub(super) enum Allow {
     /// Everything from the device.
     From(String),
-    /// Replies and published ports.
+    /// Accepts replies and connections to published ports that leave through the device.
     To(String),
-    /// Everything to the device. heddle's own table filters it by the networks' gateway modes.
+    /// Accepts everything to the device. heddle's own nftables table then filters it by the networks' gateway modes.
     AllTo(String),
     /// The frames between the ports of a bridge, which `br_netfilter` shows to iptables.
     Within(String),
@@ -49,9 +49,9 @@ pub(super) fn is_heddle_rule(rule: &Rule) -> bool {
 enum Edit {
     /// Appends a rule of which the chain has no copy.
     Add,
-    /// Appends a second copy. The first is deleted afterwards, so that no packet is dropped.
+    /// Appends a duplicate of the rule. The original is deleted afterwards, so that no packet is dropped during the move.
     Copy,
-    /// Deletes the first copy.
+    /// Deletes the first occurrence of the rule.
     Delete,
 }
 
@@ -60,7 +60,7 @@ fn plan(chain: &Chain, device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> 
     let own_rule =
         |rule: &Rule| Allow::of(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
     let mut surplus_rules: Vec<_> = chain.rules.iter().filter_map(own_rule).collect();
-    // Rules of another heddle may follow; otherwise the two would move their rules forever.
+    // Rules of another heddle instance may come after this one's; otherwise both would keep moving their rules to the end.
     let tail = chain.rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
     let (tail, mut edits): (Vec<_>, _) = (tail.filter_map(own_rule).collect(), Vec::new());
     for rule in desired {

@@ -5,7 +5,7 @@ pub(super) fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with(['.', '-']) && name.chars().all(is_plain_character)
 }
 
-/// Why heddle adds no allow rules for `device`, if its name is the obstacle.
+/// An error message if the name of `device` prevents heddle from adding allow rules for it.
 pub fn unusable_name(device: &str) -> Option<String> {
     (!is_plain_name(device)).then(|| {
         format!(
@@ -15,7 +15,7 @@ pub fn unusable_name(device: &str) -> Option<String> {
     })
 }
 
-/// `text` as one word of a shell command.
+/// Quotes `text`, if necessary, so that a shell reads it as one word.
 pub fn shell_word(text: &str) -> String {
     if !text.is_empty() && text.chars().all(|letter| is_plain_character(letter) || letter == '/') {
         return text.to_owned();
@@ -41,8 +41,7 @@ pub(super) fn nft_word(name: &str) -> String {
     }
 }
 
-/// The match of `nft` for a device; `side` is `iif` or `oif`. The index replaces a name that has
-/// a wildcard or cannot be quoted.
+/// An `nft` expression that matches a device; `side` is `iif` or `oif`. It uses the ifindex if the name has a wildcard or cannot be quoted.
 pub(super) fn nft_device(side: &str, device: &super::Device) -> String {
     if device.name.contains(['"', '*', '\\']) {
         return format!("{side} {}", device.index);

@@ -108,7 +108,7 @@ pub(super) enum Field {
     XtState,
     /// The route type of the destination (`RTN_*`).
     DestinationType,
-    /// The index of the device that has the route to the source. It is taken to be the input device.
+    /// The ifindex of the device that routes to the packet's source (reverse path). It is assumed to be the input device.
     ReverseIndex,
     /// Whether the host has a route to the packet's source.
     HasReversePath,
@@ -164,7 +164,7 @@ impl Device {
         Some(Self { name: netdevice::index_to_name(socket, index).ok()?, index })
     }
 
-    /// The name as the kernel loads it: `IFNAMSIZ` bytes.
+    /// The device name, padded with zeros to `IFNAMSIZ` bytes as the kernel compares it.
     fn padded_name(&self) -> Vec<u8> {
         self.name.bytes().chain([0; 16]).take(16).collect()
     }
@@ -291,7 +291,7 @@ const STATUS_MASQUERADED_REPLY: u32 = STATUS_REPLY | 1 << 4;
 /// `RTN_UNICAST` and `RTN_LOCAL`.
 pub(super) const UNICAST: u32 = 1;
 pub(super) const LOCAL: u32 = 2;
-/// The offset of the flags in a TCP header, and two of them.
+/// The offset of the flags byte in a TCP header, followed by the SYN and ACK bits.
 pub(super) const TCP_FLAGS: usize = 13;
 const TCP_SYN: u8 = 0x02;
 const TCP_ACK: u8 = 0x10;

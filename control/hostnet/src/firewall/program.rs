@@ -83,7 +83,7 @@ impl Program {
     }
 
     fn output(&self, arguments: &[&str]) -> io::Result<(ExitStatus, String, String)> {
-        // Unlike a pipe, a file needs no reader while the program runs.
+        // Capture output in memfds: unlike a pipe, a file cannot fill up and block the program.
         let buffer = || memfd_create("heddle-firewall", MemfdFlags::CLOEXEC).map(File::from);
         let (stdout, stderr) = (buffer()?, buffer()?);
         let variables = ENV_VARS.iter().filter_map(|name| Some((name, env::var_os(name)?)));

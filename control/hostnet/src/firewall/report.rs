@@ -43,7 +43,7 @@ pub struct Report {
     /// One entry per subnet and kind of traffic.
     pub forwarding: Vec<Forwarding>,
     ruleset: Ruleset,
-    /// The rules once heddle runs with `firewall = "auto"`.
+    /// The ruleset with the allow rules that heddle adds under `firewall = "auto"`.
     auto_ruleset: Ruleset,
 }
 
@@ -99,7 +99,7 @@ impl Report {
         port: Option<u16>,
     ) -> Outcome {
         let source = peer.unwrap_or(version.remote());
-        // With an unknown destination, rules for other addresses could match, such as the kubelet's for 127.0.0.0/8.
+        // Set a real destination address. If it were unknown, rules for other addresses (the kubelet's for 127.0.0.0/8) could match.
         let destination = source_address_for(source);
         self.ruleset.evaluate(&Packet {
             version,

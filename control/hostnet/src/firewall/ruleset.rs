@@ -18,9 +18,9 @@ pub struct Ruleset {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Table {
-    /// `None` for a native nftables table.
+    /// The iptables back end that holds the table; `None` for a native nftables table.
     pub iptables: Option<Backend>,
-    /// `None` for the `inet` family.
+    /// The table's IP version; `None` for the `inet` family.
     pub version: Option<Version>,
     pub name: String,
     pub chains: BTreeMap<String, Chain>,
@@ -86,7 +86,7 @@ pub(super) enum Condition {
 pub(super) const FORWARD: &str = "FORWARD";
 
 impl Ruleset {
-    /// The ruleset as it is with `firewall = "auto"`.
+    /// A copy of the ruleset with the allow rules that heddle adds for `device` under `firewall = "auto"`.
     pub(super) fn with_allow_rules(&self, device: &str) -> Self {
         let mut ruleset = self.clone();
         ruleset.add_allow_rules(device);
@@ -117,7 +117,7 @@ impl Ruleset {
         }
     }
 
-    /// The devices that Docker's chains for forwarded traffic name, sorted: its bridges.
+    /// The sorted names of Docker's bridges, taken from the output devices in Docker's forwarding chains.
     pub(super) fn docker_bridges(&self) -> Vec<String> {
         let chains = self.tables.iter().flat_map(|table| {
             let is_docker_chain = |name: &str| match table.iptables {

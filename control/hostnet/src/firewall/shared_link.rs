@@ -174,7 +174,7 @@ fn link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule
     })
 }
 
-/// The names that a condition compares a device with. One without a terminator is a prefix.
+/// The device names that a condition compares against. A name without a NUL terminator is a prefix match.
 pub(super) fn device_names(condition: &Condition) -> impl Iterator<Item = &[u8]> {
     let ranges = match condition {
         Condition::Test { field: Field::InputName | Field::OutputName, ranges, .. } => &ranges[..],

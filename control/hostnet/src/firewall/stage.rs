@@ -49,7 +49,7 @@ impl Stage {
                 packet.destination = original.filter(|_| is_before_dnat);
                 destination_type = is_before_dnat.then(|| LOCAL.to_ne_bytes().to_vec());
                 match routed_packet.connection {
-                    // Masquerading keeps the port only if it is free.
+                    // A reply's port before NAT is unknown, because masquerading keeps a source port only if that port is free.
                     Connection::Reply if !assume_probable => packet.destination_port = None,
                     Connection::Dnat if is_before_dnat => packet.connection = Connection::New,
                     Connection::Dnat => is_nat_status_known = false,

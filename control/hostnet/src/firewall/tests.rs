@@ -277,7 +277,7 @@ fn the_evaluation_of_the_input_hook_agrees_with_the_kernel() {
         for server in &servers {
             client.send_to(b"x", server.local_addr().unwrap()).unwrap();
         }
-        // The last port is open, so its datagram shows that all have been processed.
+        // No rule blocks the last port, so the arrival of its datagram shows that the kernel has processed all earlier ones.
         servers[12].set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         servers[12].peek(&mut [0]).unwrap();
         for (server, port) in servers.iter().zip(7000..) {

@@ -10,7 +10,7 @@ use super::report::{Traffic, probes};
 use super::ruleset::Ruleset;
 use crate::Networks;
 
-/// The blocking rules that are known, each with its message.
+/// The log messages for the foreign firewall rules that currently block heddle's traffic.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
     last_messages: BTreeMap<String, String>,
@@ -52,7 +52,7 @@ struct BlockedTraffic {
     needs_allow_rules: bool,
 }
 
-/// At most this many devices are evaluated, as a sample of all.
+/// Maximum number of network devices for which the rules are evaluated; they serve as a sample of all devices.
 const MAX_DEVICES: usize = 32;
 
 fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap<String, String> {

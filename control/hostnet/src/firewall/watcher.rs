@@ -20,7 +20,7 @@ use super::warnings::Warnings;
 use super::{Error, firewalld, iptables, read};
 use crate::Networks;
 
-/// The handle of the thread, which starts on first use. Dropping it leaves the rules in place.
+/// A handle to the firewall thread, which starts on first use. Dropping the handle leaves the allow rules in place.
 #[derive(Debug, Default)]
 pub struct Watcher {
     /// The directory for marker files. Without one, a firewalld binding is never removed.
@@ -32,7 +32,7 @@ pub struct Watcher {
 
 /// The traffic to allow, and the devices of its networks.
 type Request = (Access, Networks);
-/// The Docker bridges that the thread found in its last read of the rules, until they are taken.
+/// The names of Docker's bridges, passed from the firewall thread after it reads the rules; `None` once they have been taken.
 type DockerBridges = Arc<Mutex<Option<Vec<String>>>>;
 
 impl Watcher {
@@ -130,7 +130,7 @@ fn run(changes: &Receiver<Option<Request>>, state: Option<&Path>, docker_bridges
     }
 }
 
-/// The reconciler for `access`. The rules of a device that is no longer used are removed.
+/// Returns the reconciler for `access`, after removing the allow rules of a device that is no longer used.
 fn replace_reconciler(
     old: Option<Reconciler>,
     desired: Option<Request>,
@@ -147,23 +147,23 @@ fn replace_reconciler(
     }
 }
 
-/// The thread's state for one device.
+/// The firewall thread's state for keeping one device's allow rules in place.
 #[derive(Default)]
 pub(super) struct Reconciler {
     access: Access,
     networks: Networks,
-    /// Docker's bridges, after each change of the rules.
+    /// The names of Docker's bridges, refreshed whenever the rules change.
     docker_bridges: Option<Vec<String>>,
     state: Option<PathBuf>,
     ruleset: Ruleset,
     nftables: Option<Nftables>,
     /// The nftables generation of `ruleset`.
     generation: Option<u32>,
-    /// When nftables and legacy iptables are read next; `None` for at once.
+    /// The times of the next reads of nftables and of legacy iptables; `None` means immediately.
     next_read: [Option<Instant>; 2],
     /// Whether the rules or `access` have changed since the last reconciliation.
     has_changed: bool,
-    /// When the last edits are verified or repeated, and how often they have been tried.
+    /// When to verify or repeat the last rule edits, and the number of attempts so far.
     retry: Option<(Instant, u32)>,
     warnings: Warnings,
     /// The failures that have been logged since the last change.
@@ -241,7 +241,7 @@ impl Reconciler {
                 Ok(None) => {}
                 Err(error) => self.log_failure("cannot read the host's rules", &error),
             }
-            // A large ruleset that changes all the time takes at most a twentieth of a core.
+            // Pause for 20 times the read's duration, so that a large, constantly changing ruleset costs at most 5 % of a core.
             let pause = (start.elapsed() * 20).min(MAX_BACKOFF);
             self.next_read[index] = Some(now + pause.max(interval));
         }
@@ -257,7 +257,7 @@ impl Reconciler {
         Ok(tables)
     }
 
-    /// Replaces the tables of one source. Those of nftables come first.
+    /// Replaces the cached legacy iptables tables, or else the nftables ones. nftables tables come first in the ruleset.
     fn replace(&mut self, is_legacy: bool, tables: Vec<Table>) {
         let current_tables = &mut self.ruleset.tables;
         let split = current_tables.partition_point(|table| table.iptables != Some(Backend::Legacy));
@@ -282,5 +282,5 @@ impl Reconciler {
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// An edit without effect is repeated after 1, 2, 4 … seconds, and then only after a change.
+/// A rule edit that had no effect is retried this many times, after 1, 2, 4 … seconds, and then only when the rules change.
 const RETRIES: u32 = 7;

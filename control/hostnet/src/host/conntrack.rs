@@ -18,7 +18,7 @@ use crate::{Networks, Setup, stale};
 pub(super) struct Dumper {
     /// Kept open: after a change of nftables, closing a netfilter socket waits for an RCU grace period.
     socket: Option<Conntrack>,
-    /// The thread that has the socket during a background pass, and the released addresses that it handles.
+    /// The thread that uses the socket during a background dump, and the released addresses whose entries it deletes.
     pass: Option<(DumpThread, BTreeSet<IpAddr>)>,
     next_pass: Option<Instant>,
 }
@@ -31,7 +31,7 @@ const DELETION_STEP: &str = "delete outdated conntrack entries";
 impl Dumper {
     fn retain(&mut self, keep: impl FnMut(&Entry) -> bool) -> DumpResult {
         let mut socket = self.socket.take().map_or_else(Conntrack::open, Ok)?;
-        // A failed dump would occupy the socket.
+        // Keep the socket only on success: an unfinished dump would block further requests on it.
         socket.retain(keep).inspect(|_| self.socket = Some(socket))
     }
 
@@ -134,7 +134,8 @@ impl Host {
         }
     }
 
-    /// Waits for the thread. Call it before anything is added that its copy of the setup would take for outdated.
+    /// Joins the conntrack clean-up thread. Call it before adding anything to the setup, since the thread has an older copy and would
+    /// delete the new entries as stale.
     pub(super) fn finish_background_pass(&mut self) {
         if let Some(Ok((dumper, result))) = self.conntrack.pass.take().map(|pass| pass.0.join()) {
             self.conntrack = dumper;

@@ -43,7 +43,7 @@ pub struct Host {
     migration: PendingMigration,
     /// The names of the networks' own devices. Routes through them do not count as conflicts.
     bridges: BTreeSet<String>,
-    /// `None` while heddle does not own the device.
+    /// The applied setup; `None` while heddle does not own the shared link's device.
     setup: Option<Setup>,
     networks: Networks,
     devices: Devices,
@@ -163,7 +163,7 @@ impl Host {
         candidates: &[Candidate],
         peers: &[IpAddr],
     ) -> bool {
-        // Opened first, so that no change after the listing is missed.
+        // Open the netlink monitor before listing routes, so that no later change is missed.
         self.monitor = self.monitor.take().or_else(|| Monitor::open().ok());
         let is_own = |name: &str| name == device || self.bridges.contains(name);
         let foreign_routes = if candidates.is_empty() {
@@ -262,13 +262,13 @@ impl Host {
         self.configure_kernel();
         self.stale.rules |= !self.stale.withdrawn.is_empty();
         if self.stale.withdrawn.iter().any(|old| old.publication.protocol != TCP) {
-            // The next pass repeats it, for packets that were between the old rules and conntrack. TCP waits for that
-            // pass, since the resets for its clients need their entries.
+            // Delete non-TCP entries now; the next conntrack pass catches those of packets that were in flight. TCP entries stay until that
+            // pass, because the resets sent to their clients still need them.
             self.delete_stale(|entry| entry.protocol != TCP);
         }
     }
 
-    /// Leaves everything as it is while heddle has no device: another instance may own it.
+    /// Stops maintaining the host's configuration without removing it. Used while heddle lacks its device, which another instance may own.
     pub fn suspend(&mut self) {
         (self.setup, self.networks) = Default::default();
         self.tables.clear();

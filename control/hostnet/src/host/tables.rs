@@ -38,7 +38,7 @@ impl Host {
     fn try_configure_kernel(&mut self) -> Result<(), Error> {
         let old_record = self.record.clone();
         if self.tables.is_empty() {
-            // An earlier process may have installed these.
+            // Account for the tables that an earlier process may have installed.
             let guard = old_record.guarded.as_ref().map(|device| format!("{device}-guard"));
             let names =
                 guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));

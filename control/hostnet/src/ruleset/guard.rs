@@ -12,12 +12,13 @@ pub(crate) fn guard_name(device: &str) -> String {
     format!("{}-guard", nft_identifier(device))
 }
 
-/// Container engines and VPN servers that start later find forwarding on, and add no default filter. Their connections
-/// are recognised by NAT, which for SNAT is known only after routing. `docker_bridges` are accepted by name, because Docker's
-/// routed networks have no NAT.
+/// Builds the table that stops the host from forwarding unrelated traffic once heddle has enabled IP forwarding.
 ///
-/// That second check is in a NAT chain, which costs nothing after a connection's first packet. Invalid packets and
-/// retransmissions skip such chains, so the forward chain drops those that have no SNAT.
+/// Container engines and VPN servers that start later find forwarding on and add no filter of their own, so their connections are accepted
+/// if they use NAT. `docker_bridges` are accepted by name, because Docker's routed networks have no NAT.
+///
+/// SNAT is known only after routing, so it is checked in a NAT chain, which costs nothing after a connection's first packet. Invalid
+/// packets and retransmissions skip NAT chains, so the forward chain drops those that have no SNAT.
 pub(crate) fn guard(
     device: &str,
     versions: &[bool],
@@ -57,7 +58,7 @@ pub(crate) fn guard(
         .chain(drops_without_snat)
         .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
         .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
-    // Some of the host's own packets have an input device here, such as those of tunnels.
+    // Exempt local sources: some of the host's own packets, such as those of tunnels, have an input device in this hook.
     let exemptions = vec![ESTABLISHED, Match::Status(status::DNAT), Match::FromLocal];
     let drop_rules = VIRTUAL_KINDS
         .into_iter()

@@ -19,11 +19,11 @@ use crate::{Forward, NetworkDevice, Networks, Setup};
 pub(crate) use guard::{guard, guard_name};
 use published::Published;
 
-/// Before `NF_IP_PRI_NAT_DST`, and so before Docker's rules for a port that its swarm publishes too.
+/// The DNAT chains run just before `NF_IP_PRI_NAT_DST`, so they precede Docker's rules for a port that its swarm also publishes.
 const DNAT_PRIO: i32 = -101;
 /// `NF_IP_PRI_FILTER`.
 const FILTER_PRIO: i32 = 0;
-/// After `NF_IP_PRI_NAT_SRC`. The first chain that translates a connection decides, so an administrator's SNAT wins.
+/// The SNAT chain runs after `NF_IP_PRI_NAT_SRC`, so an administrator's SNAT wins: the first chain to translate a connection decides.
 const SNAT_PRIO: i32 = 110;
 
 /// The set of the devices by which the host reaches endpoints.
@@ -35,11 +35,11 @@ const LINK_LOCAL: Prefix = (IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0
 
 const ESTABLISHED: Match = Match::State(state::ESTABLISHED | state::RELATED);
 
-/// At a gateway's address, replies to these ports go to heddle's health checks.
+/// The source ports of heddle's health checks. Replies to these ports at a gateway address go to heddle, not to the host.
 const PROBE_PORTS: RangeInclusive<u16> = 61_440..=u16::MAX;
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 const FIRST_UNPRIVILEGED: u16 = 1024;
-/// A smaller range of unprivileged ports is too easily exhausted to masquerade to.
+/// The smallest range of unprivileged ports that masquerading uses; a smaller one would be exhausted too easily.
 const MIN_SNAT_RANGE_LEN: usize = 256;
 
 /// A table and its sets.
@@ -52,7 +52,7 @@ pub(crate) struct Rules {
 struct Sets(Vec<(String, Set)>);
 
 impl Sets {
-    /// Returns the set's name.
+    /// Adds a set and returns its generated name.
     fn add(&mut self, purpose: &str, set: Set) -> String {
         let name = format!("{purpose}-{}", self.0.len());
         self.0.push((name.clone(), set));
@@ -99,11 +99,11 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
     let Published { prerouting, output, mut input, mut postrouting } =
         Published::of(setup, networks, &mut sets);
     let snat_sets = sets.add_masqueraded(networks);
-    // No later rule translates a connection from outside into a network.
+    // Accept connections from external hosts into a network early, since no later rule translates them.
     let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
     let rule = rule.unless_in(Key::Input, DEVICE_SET).unless(Match::Input(setup.device.clone()));
     let inbound = rule.unless(Match::FromLocal);
-    // The most frequent connections come first.
+    // Put the rules for the most frequent connections first.
     postrouting.splice(..0, [inbound].into_iter().chain(egress(setup, networks, &snat_sets)));
     postrouting.extend(shared_link_snat(setup));
     // `route_localnet` would let endpoints reach the host's servers at 127.0.0.1.
@@ -144,8 +144,8 @@ impl Rules {
     }
 }
 
-/// A network accepts only replies and DNATed connections, unless its gateway mode allows more. The guard would accept
-/// everything that these rules accept.
+/// The forward chain's rules: only replies and DNATed connections may enter a network, unless its gateway mode allows more. Everything that
+/// they accept would also pass the guard table, which restricts forwarding.
 fn forward(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
@@ -210,8 +210,8 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
             let conditions = [output(), Match::IsIpv4(is_v4)].into_iter().chain(client);
             Rule::new(conditions, Action::Snat(transit.client))
         };
-        // Clients of published ports: endpoints, the proxy, and programs that connect to 127.0.0.1. A backend would
-        // reply directly to an address in its own subnet.
+        // SNAT local clients of published ports (endpoints, the proxy, programs that connect to 127.0.0.1). Otherwise a backend would reply
+        // directly to a client in its own subnet.
         let bridged_subnets =
             setup.bridged.iter().filter(|subnet| subnet.prefix.addr().is_ipv4() == is_v4);
         let clients = [input(), Match::Source(prefix(host.into()))].into_iter();

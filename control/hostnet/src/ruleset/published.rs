@@ -10,10 +10,10 @@ use netdev::netlink::nftables::{Action, Key, Match, Rule, Set, status};
 use super::{DEVICE_SET, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, prefix};
 use crate::{Forward, Networks, Setup};
 
-/// A longer range that keeps its port numbers gets a rule, instead of an element of a map for each port.
+/// A published range longer than this that keeps its port numbers gets its own DNAT rule, instead of one map element per port.
 const MAX_MAPPED_RANGE: usize = 128;
 
-/// The rules for each chain.
+/// The nftables rules for published ports, by chain.
 #[derive(Default)]
 pub(super) struct Published {
     pub prerouting: Vec<Rule>,
@@ -35,7 +35,7 @@ struct GroupKey {
     /// The host address; `None` for all addresses of the IP version.
     address: Option<IpAddr>,
     is_v4: bool,
-    /// The target of all ports, if they keep their numbers. Otherwise a map has their targets.
+    /// The DNAT address of all these ports, if they keep their numbers. With `None`, each port's target is in an nftables map.
     target: Option<IpAddr>,
 }
 
@@ -92,7 +92,7 @@ impl Published {
         // A UDP flow that predates the rules has a conntrack entry without NAT until heddle deletes it. Drop
         // the flow's packets meanwhile, since a reply from the userland proxy would recreate the entry.
         self.input.extend((protocol == UDP).then(|| Rule::new(conditions, Action::Drop)));
-        // Clients on this host appear as the gateway. Connections that another program has DNATed keep their source.
+        // Masquerade clients on this host to the gateway address. Connections that another program has DNATed keep their source.
         let masquerade = |client: Option<Match>| {
             let conditions =
                 [Match::Status(status::DNAT), Match::IsIpv4(is_v4), Match::Protocol(protocol)];

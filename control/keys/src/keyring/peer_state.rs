@@ -16,13 +16,14 @@ use crate::{Command, KeyExchangeError, Peer, Status, Usage};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The longest delay, which bounds how long a returning peer waits for new keys.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// SAs that reach a packet or byte limit sooner are rekeyed only after this time, because only a few generations of old SAs can be kept.
+/// The minimum time between two rekeyings, even if a packet or byte limit is reached sooner, because only a few generations of old SAs can
+/// be kept.
 const MIN_REKEY_INTERVAL: Duration = Duration::from_secs(4);
-/// This many packets sent and none received, for [`UDP_FALLBACK_DELAY`], suggest that plain ESP is blocked.
+/// If this many packets were sent and none received within [`UDP_FALLBACK_DELAY`], plain ESP is assumed to be blocked.
 const UDP_FALLBACK_PACKETS: u64 = 16;
 const UDP_FALLBACK_DELAY: Duration = Duration::from_secs(2);
-/// Consecutive failures that are not logged: hosts start at different times, or connect to each
-/// other at once.
+/// The number of consecutive key exchange failures that are not logged. A few are normal when hosts start at different times or connect to
+/// each other simultaneously.
 const MAX_UNLOGGED_FAILURES: u32 = 3;
 
 #[derive(Debug)]
@@ -136,7 +137,7 @@ impl PeerState {
     }
 
     pub(super) fn handle_event(&mut self, conn: ConnectionId, event: Event, cx: &mut Context) {
-        // After a suspend, buffered messages may be days old.
+        // Events of an expired exchange are ignored: after a system suspend, buffered messages may be days old.
         let is_active =
             |exchange: &mut Exchange| exchange.conn == conn && cx.now < exchange.expires_at;
         if let Event::Accepted(_, secret) = event {

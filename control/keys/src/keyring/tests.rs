@@ -49,7 +49,7 @@ fn accept(sending: Option<u32>) -> Message {
     Message::Accept { params: params(), sending: sending.map(spi) }
 }
 
-/// The peer has installed two SAs, whose SPIs count from `first_spi`.
+/// The `Installed` message of a peer with two inbound SAs, whose SPIs start at `first_spi`.
 fn installed(first_spi: u32, sending: Option<u32>) -> Message {
     Message::Installed { spis: vec![spi(first_spi), spi(first_spi + 1)], sending: sending.map(spi) }
 }

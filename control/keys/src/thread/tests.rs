@@ -232,7 +232,7 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
         let stream = connect_from(Some(address(5, 99)), to).await.expect("the port is open");
         assert!(time_until_closed(stream).await < HANDSHAKE_TIMEOUT / 2);
     }
-    // From a peer's address, only a few are kept, until the handshake timeout.
+    // Of the connections from a peer's address, only a few stay open, and only until the handshake timeout.
     let started = Instant::now();
     let mut streams = Vec::new();
     for _ in 0..67 {

@@ -91,7 +91,7 @@ pub struct Ipam {
     networks: BTreeMap<String, Arc<Network>>,
     /// This host's address blocks in networks whose addresses the cluster manages.
     address_blocks: Arc<BTreeMap<String, Vec<AddressBlock>>>,
-    /// Addresses that were allocated here but belong to another host. They are marked until their local owners get new addresses.
+    /// Locally allocated addresses that turned out to belong to another host. They stay listed until their local owners are readdressed.
     yielded_addresses: Arc<BTreeSet<(String, IpAddr)>>,
 }
 
@@ -103,7 +103,7 @@ pub type AddressBlock = (IpAddr, IpAddr);
 struct Network {
     pools: Vec<Pool>,
     leases: Map<IpAddr, Lease>,
-    /// Addresses of endpoints on other hosts, which keep their own leases.
+    /// The addresses of remote endpoints. Their leases are stored on their own hosts.
     remote: Map<IpAddr, ()>,
 }
 

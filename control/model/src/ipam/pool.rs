@@ -22,7 +22,7 @@ pub(super) struct InUse<'a> {
 #[derive(Debug, Clone)]
 pub(super) struct Pool {
     pub(super) subnet: Subnet,
-    /// The address, as a number, at which the next search begins.
+    /// The next-fit cursor: the address, as an integer, at which the next search begins.
     pub(super) cursor: u128,
     /// The gateway's and the reserved addresses in this subnet.
     excluded: BTreeSet<IpAddr>,

@@ -137,7 +137,7 @@ impl Inventory {
         link: &Link,
         now: Duration,
     ) -> Result<Plan, Vec<PlanError>> {
-        // The model is rebuilt from the allocators' state.
+        // Start with an empty model, and keep only the allocators' state.
         let Self { ids, ipam, vnis, drains, published, .. } = self.clone();
         let model = Model { avoided_peers: self.model.avoided_peers.clone(), ..Model::default() };
         let link = link.clone();

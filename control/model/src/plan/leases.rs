@@ -130,7 +130,7 @@ impl Planner<'_> {
                 self.addresses.entry(owner.to_owned()).or_default().push(net);
                 self.plan.records.extend((old_lease != record.lease).then_some(record));
             }
-            // The network's own error is already reported.
+            // The network failed to plan, and that error is already recorded.
             Err(ipam::Error::NoNetwork(_)) if !self.errors.is_empty() => {}
             Err(source) => self.errors.push(PlanError::address(owner, source)),
         }

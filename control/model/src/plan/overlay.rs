@@ -121,7 +121,7 @@ impl Planner<'_> {
         let mtu_keys = |overlay: config::Overlay| (overlay.derives_mtu, overlay.encrypted);
         let old = old.filter(|old| old.overlay.map(mtu_keys) == spec.overlay.map(mtu_keys));
         let old_mtu = old.map(|old| old.mtu);
-        // Tunnel mode repeats the outer IP header. An explicit MTU may ignore that, and rely on ICMP.
+        // ESP tunnel mode adds a second IP header. Only a derived MTU allows for it; an explicit MTU may rely on ICMP errors instead.
         let tunnel_overhead = match underlay.address {
             _ if !(overlay.encrypted && desired.has_tunnel_sa) => 0,
             IpAddr::V4(_) => 20,

@@ -48,7 +48,7 @@ impl<'a> Planner<'a> {
     pub(super) fn plan_uplinks(&mut self, desired: &Desired) {
         for (device, spec) in uplink::uplink_specs(desired) {
             let (network, mtu) = (spec.network, spec.mtu);
-            // A device has one XDP program, which is left to the underlay.
+            // A device can have only one XDP program, so a parent that is also the underlay uses AF_PACKET.
             let (name, io) = match &desired.underlay {
                 Some(underlay) if underlay.device == device => {
                     (format!("{device}:parent"), Io::AfPacket)
@@ -171,7 +171,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans an endpoint. In `used_macs`, a network is identified by its gateway's port.
+    /// Plans an endpoint. `used_macs` holds the MAC addresses taken so far, each with the gateway port ID of its network.
     fn plan_endpoint(
         &mut self,
         origin: Origin,

@@ -84,7 +84,7 @@ impl Planner<'_> {
                 continue;
             }
             let protocol = listener.protocol;
-            // A new port is free on all addresses, so it stays valid if the address changes.
+            // A newly allocated port must be free on all host addresses, so that it stays valid if the listener's address changes.
             let published =
                 listener.published.map(|published| Published { address: None, ..published });
             let on_all_addresses = Listener { published, ..listener };

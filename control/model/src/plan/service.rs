@@ -168,7 +168,7 @@ impl Planner<'_> {
     }
 }
 
-/// A service's name as a lease owner. No endpoint can have such a name.
+/// The owner name under which a service's VIPs are leased in IPAM. It cannot collide with an endpoint's name.
 pub(crate) fn lease_owner(name: &str) -> String {
     format!("{OWNER_PREFIX}{name}")
 }

@@ -94,7 +94,7 @@ impl Planner<'_> {
             (None, Some(new)) => self.add_peer(new),
             (Some(old), Some(new)) => {
                 let old_peer = Arc::clone(model.peers.get(&old.name)?);
-                // Without a fingerprint, its remotes may become invalid in encrypted networks.
+                // If the peer loses its fingerprint, its remotes in encrypted networks may become invalid.
                 let loses_fingerprint = old.fingerprint.is_some() && new.fingerprint.is_none();
                 if loses_fingerprint && !old_peer.segments.is_empty() {
                     return None;
@@ -201,7 +201,7 @@ impl Planner<'_> {
     }
 
     fn add_endpoint(&mut self, spec: &config::Port) -> Option<()> {
-        // In a trunk network, MAC addresses are not indexed by segment.
+        // A trunk network needs a full plan, because its MAC addresses are not indexed by segment.
         let network = self.old.networks.get(&spec.network).filter(|n| n.id != SegmentId::NONE)?;
         self.claim_addresses(spec);
         self.allocate_addresses(spec);
@@ -332,7 +332,7 @@ impl Planner<'_> {
     }
 }
 
-/// Converts an optional lookup for use with `?`: `None` if an object was looked up (the outer `Some`) but not found.
+/// Adapts an optional lookup for `?`: gives `Some(None)` if there was nothing to look up, and `None` if the lookup found nothing.
 fn require_found<T>(found: Option<Option<T>>) -> Option<Option<T>> {
     found.map_or(Some(None), |found| found.map(Some))
 }

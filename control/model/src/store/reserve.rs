@@ -1,4 +1,4 @@
-//! Disk space that is kept for removals: they write new pages too, and must succeed on a full disk.
+//! Reserved disk space that lets deletions succeed on a full disk: redb writes new pages even to delete rows.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read};

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::*;
 
-/// The environment variable that makes the test process a writer, and names its directory.
+/// The environment variable that makes the test run as the writing child process. Its value is the state directory.
 const WRITER_DIRECTORY: &str = "HEDDLE_TEST_STORE_WRITER";
 
 /// An empty store in a directory that is removed on drop.
@@ -170,7 +170,7 @@ fn a_killed_writer_loses_nothing_acknowledged() {
         let objects: BTreeSet<u64> =
             state.objects.iter().map(|stored| stored.name().parse().unwrap()).collect();
         assert!(acknowledged.is_subset(&leases), "round {round}");
-        // Each transaction has one lease and one object, so atomicity makes them equal.
+        // Each transaction writes one lease and one object, so the two sets are equal if transactions are atomic.
         assert_eq!(leases, objects);
     }
     assert!(acknowledged.len() >= 7 + 14 + 21 + 28 + 35);

@@ -16,7 +16,7 @@ pub(super) struct StaticAddresses {
 }
 
 impl StaticAddresses {
-    /// For each IP version and for the MAC address, capabilities override `args.cni`, which overrides
+    /// Collects the requested addresses. For each IP version and for the MAC address, `runtimeConfig` overrides `args.cni`, which overrides
     /// `variable`, the text of `CNI_ARGS`.
     pub(super) fn of(config: &Config, variable: &str, subnets: &[IpNet]) -> Self {
         let runtime = &config.runtime_config;

@@ -19,7 +19,7 @@ pub(super) struct Attachments {
     client: Client,
 }
 
-/// How much of a container ID appears in an endpoint's name. Some IDs start with a group name.
+/// The number of characters of a container ID that appear in an endpoint's name. Some IDs start with the name of a group.
 const ID_PREFIX_LEN: usize = 20;
 
 /// The endpoint name for a container's device: a readable prefix and a unique hash.
@@ -52,7 +52,7 @@ impl Attachments {
             let mut keys = keys.clone();
             network::prefer_offload(api, &mut keys).await?;
             match api.create_network(&keys).await {
-                // A concurrent command may have created it.
+                // If creation failed, a concurrent plug-in process may have created the network first.
                 Err(error) => api.network(name).await.ok().flatten().ok_or(error),
                 created => created,
             }

@@ -75,7 +75,7 @@ pub(super) fn garbage_collect(request: &Request) -> Result<()> {
     names.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
     match request.valid_endpoints()? {
         Some(valid) => names.retain(|name| !valid.contains(name)),
-        // `cnitool gc` sends no list, after deleting all attachments that it knows.
+        // `cnitool gc` sends no list of valid attachments, because it has already deleted all attachments that it knows.
         None if names.is_empty() => {}
         None => {
             let message = format!(

@@ -44,7 +44,7 @@ struct Failure {
     msg: Option<String>,
 }
 
-/// Allocates addresses, and releases them again if that fails.
+/// Runs the IPAM plug-in's ADD to allocate addresses. If that fails, runs its DEL to release any partial allocation.
 pub(super) fn add(request: &Request) -> Result<IpamResult> {
     let output = delegate(request, "ADD").inspect_err(|_| _ = delegate(request, "DEL"))?;
     if output.is_null() {
@@ -61,7 +61,7 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value> {
     let mut process = Command::new(find_plugin(plugin, &request.variable("CNI_PATH")?)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = process.spawn().map_err(io_error)?;
-    // A plug-in that reads no configuration may have exited already.
+    // Ignore write errors: an IPAM plug-in that does not read its configuration may have exited already.
     _ = process.stdin.take().map(|mut input| input.write_all(request.text.as_bytes()));
     let mut stdout = Vec::new();
     let output =
@@ -79,7 +79,7 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value> {
 }
 
 fn find_plugin(plugin: &str, path: &str) -> Result<PathBuf> {
-    // The type must be a file name, not a path.
+    // The configuration's `ipam.type` must be a file name, not a path.
     let mut directories = env::split_paths(path).filter(|_| !plugin.contains('/'));
     let executable = directories
         .find_map(|directory| Some(directory.join(plugin)).filter(|file| file.is_file()));

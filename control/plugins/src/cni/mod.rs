@@ -108,7 +108,7 @@ fn execute(command: &str, request: &Request) -> Result<Value> {
     }
 }
 
-/// The version for the reply: the runtime's, or else the newest.
+/// The CNI version of the reply: the `cniVersion` of the configuration `text`, or else the newest supported version.
 fn version(text: &str) -> String {
     let config = serde_json::from_str::<Value>(text).unwrap_or_default();
     config["cniVersion"].as_str().unwrap_or(VERSIONS[VERSIONS.len() - 1]).to_owned()

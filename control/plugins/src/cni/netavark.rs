@@ -166,7 +166,7 @@ fn create(api: &Path, mut network: Value) -> Result<Value> {
     let find_or_create =
         |keys: &Keys| networks::find_or_create(&client, &spec.name, keys, &requested_keys);
     let actual_network = match spec.with_ipv6_subnet(&keys) {
-        // Other settings may rule out IPv6, such as an MTU below 1280.
+        // Fall back to the network without an IPv6 subnet, because other settings may rule out IPv6, such as an MTU below 1280.
         Some(extended) => find_or_create(&extended).or_else(|_| find_or_create(&keys))?,
         None => find_or_create(&keys)?,
     };
@@ -201,7 +201,7 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let network = networks::find_or_create(&client, &container.network.name, &keys, &required)?;
     client.remove_stale(PODMAN_PREFIX)?;
     let host_ports = container.ports()?;
-    // `podman network reload` repeats the addresses of `--ip`.
+    // Remove duplicates: `podman network reload` lists the addresses of `--ip` twice.
     let addresses = BTreeSet::from_iter(options.static_ips.iter().flatten());
     let name = container.endpoint();
     let spec = EndpointSpec {
@@ -252,7 +252,7 @@ fn search_domains() -> Vec<String> {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let host_domains = text.lines().rev().find_map(|line| line.strip_prefix("search"));
     let host_domains = host_domains.unwrap_or_default().split_whitespace();
-    // Podman takes `.` as a request for no domains at all.
+    // Omit the domain `.`, which Podman would interpret as a request for no search domains at all.
     let domains = [SEARCH_DOMAIN].into_iter().chain(host_domains.filter(|domain| *domain != "."));
     domains.map(str::to_owned).collect()
 }

@@ -136,7 +136,7 @@ struct Attachment {
     device: String,
 }
 
-/// CNI keys that do not belong to the network; `[outside]` configures masquerading.
+/// CNI configuration keys that are not passed to heddle's network. `ipMasq` is ignored because `[outside]` configures masquerading.
 const IGNORED_KEYS: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
 /// The keys of the CNI `dns` object that configure heddle's network. All other keys are returned to the runtime.
 pub(super) const NETWORK_DNS_KEYS: [&str; 2] = ["loopback", "upstreams"];
@@ -205,7 +205,7 @@ impl Request {
         self.ipam() == Some("dhcp")
     }
 
-    /// The endpoints of the runtime's valid attachments; `None` if it sent no list.
+    /// The endpoint names for the attachments that the runtime lists as still valid in a GC request; `None` if it sent no list.
     pub(super) fn valid_endpoints(&self) -> Result<Option<BTreeSet<String>>> {
         let Some(list) = self.config.others.get(VALID_ATTACHMENTS) else { return Ok(None) };
         let config_error =

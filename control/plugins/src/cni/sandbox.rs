@@ -22,7 +22,7 @@ impl Sandbox {
         Self { netns, device, netlink: RefCell::default() }
     }
 
-    /// Runs `work` if the device exists.
+    /// Runs `work` on the container's device, with a netlink socket in its namespace. Returns `None` if the device does not exist.
     pub(super) fn with_device<R>(
         &self,
         work: impl FnOnce(&mut Netlink, &Link) -> Result<R, netlink::Error>,

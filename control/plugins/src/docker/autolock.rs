@@ -67,7 +67,7 @@ impl EncryptedKey {
     }
 }
 
-/// Reads the parameters of an `AlgorithmIdentifier`. With another algorithm, decryption fails later.
+/// Reads the parameters of an ASN.1 `AlgorithmIdentifier`. The algorithm is not checked: an unexpected one makes decryption fail later.
 fn read_parameters<T>(
     reader: BERReader<'_, '_>,
     read: impl FnOnce(BERReader<'_, '_>) -> ASN1Result<T>,

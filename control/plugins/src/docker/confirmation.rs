@@ -18,8 +18,7 @@ use super::engine_objects::NetworkDetails;
 use super::error::Result;
 use super::state::Entry;
 
-/// How long a connected engine may take to store a network. If it is still unknown then, it belongs
-/// to a second engine on this host.
+/// How long Docker Engine may take to store a new network. A network that it still does not list then belongs to a second engine.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for asking Docker Engine about a network. A starting engine creates endpoints before it answers API requests.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +73,7 @@ impl Driver {
         let Some(engine) = self.engine.get().filter(|_| unconfirmed().is_some()) else {
             return Ok(());
         };
-        // Read before the query: "not found" is conclusive only if the Docker Engine that created the network had exited by then.
+        // Read the age before the query: "not found" is conclusive only if the Docker Engine that created the network had exited by then.
         let age = self.creation_times.borrow().get(id).map(|time| time.elapsed());
         let lookup_result = with_timeout(QUERY_TIMEOUT, engine.network(id)).await;
         let _guard = self.network_lock.write().await;

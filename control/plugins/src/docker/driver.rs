@@ -22,7 +22,7 @@ use crate::network::prefer_offload;
 #[derive(Debug)]
 pub(super) struct Driver {
     client: AsyncClient,
-    /// The engine that is asked for the names of networks and containers, if it is known.
+    /// The Docker Engine API client for looking up the names of networks and containers; unset if the engine's socket is unknown.
     pub(super) engine: OnceCell<Engine>,
     pub(super) scope: Scope,
     pub(super) state: StateFile,
@@ -34,7 +34,7 @@ pub(super) struct Driver {
     pub(super) cleanup_lock: Mutex<()>,
     /// The IDs of the networks that the running engine has created.
     pub(super) created_networks: RefCell<BTreeSet<String>>,
-    /// When each unconfirmed network was created, while its engine stays connected.
+    /// The creation time of each network that Docker Engine has not yet confirmed storing. Kept only while that engine stays connected.
     pub(super) creation_times: RefCell<BTreeMap<String, Instant>>,
     pub(super) network_created: Notify,
     /// Read-locked while one of the [`NETWORK_METHODS`] runs, and write-locked while Docker Engine's confirmation of a network is applied.
@@ -51,7 +51,7 @@ const DAEMON_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The prefix of a device's name until Docker moves it into a container.
 pub(super) const DEVICE_PREFIX: &str = "hd";
 pub(super) const NAME_PREFIX: &str = "docker-";
-/// Docker's first calls, which must succeed without a daemon.
+/// The plug-in methods that Docker calls first, to activate the plug-in. They must succeed even if the heddle daemon is down.
 const HANDSHAKE_METHODS: [&str; 5] = [
     "Plugin.Activate",
     "NetworkDriver.DiscoverNew",
@@ -168,7 +168,7 @@ impl Driver {
         self.remove_conflicting_networks(&request.network, &network.subnets).await?;
         match self.api().await.network(&network.name).await? {
             None => self.create_owned(&request.network, entry, &network.keys).await,
-            // Docker repeats a request whose reply it missed.
+            // Docker retries a request whose reply was lost, so a network that already exists for this ID is not an error.
             Some(_) if self.state.owner(&entry.name).as_ref() == Some(&request.network) => Ok(()),
             Some(_) => Err(DriverError::NetworkExists(network.name)),
         }
@@ -185,7 +185,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Records a Docker network that the engine has not stored yet.
+    /// Writes the state file entry of a new Docker network, and marks it as unconfirmed if Docker Engine can be asked about it later.
     pub(super) fn add_entry(&self, id: &str, entry: Entry) -> Result<()> {
         let is_unconfirmed = self.engine.get().is_some();
         self.state.write(id, Some(Entry { is_unconfirmed, ..entry }))?;
@@ -202,7 +202,7 @@ impl Driver {
             return Ok(());
         };
         if is_owned || self.scope == Scope::Swarm {
-            // Docker drops its record of endpoints that it failed to delete.
+            // The network may still have endpoints, because Docker drops its own record of an endpoint that it failed to delete.
             let network = self.api().await.network(&name).await?.unwrap_or_default();
             for endpoint in network.endpoints.iter().filter(|name| name.starts_with(NAME_PREFIX)) {
                 self.remove_endpoint(endpoint).await?;

@@ -60,9 +60,8 @@ impl Driver {
         Ok(CreatedEndpoint { interface: CreatedInterface { mac_address } })
     }
 
-    /// Creates an endpoint. If that fails, removes Docker endpoints that have one of its addresses
-    /// but no container, and tries again. An engine that allocates all addresses of the network has
-    /// forgotten any such endpoint, even one whose device is in a namespace.
+    /// Creates an endpoint. If that fails, removes Docker endpoints that have one of its addresses but no container, and tries again. If
+    /// this Docker Engine allocates all addresses of the network, a conflicting endpoint is stale even if its device is in a namespace.
     async fn create_replacing_orphans(
         &self,
         spec: &EndpointSpec<'_>,
@@ -72,7 +71,7 @@ impl Driver {
         for net in nets {
             self.release_reservation(&entry.name, net.addr()).await?;
         }
-        // Tells the daemon that the swarm assigns this network's addresses. An older daemon rejects that, and claims them in its cluster.
+        // Tell the daemon that the swarm assigns this network's addresses. An older daemon rejects this and reserves them in its cluster.
         let network = json!({ "name": entry.name });
         if self.scope == Scope::Swarm
             && let Err(error) = swarm_api::report(self.api().await, "network", &network).await
@@ -145,7 +144,8 @@ impl Driver {
         for (index, publication) in publications.iter().enumerate() {
             let service = publish::service(&entry.name, &endpoint, index, publication.port.clone());
             if let Err(error) = self.publish_port(service, publication.fallbacks.clone()).await {
-                // The first error is the one to report; deleting the endpoint repeats the removal.
+                // Ignore a failed rollback: the publishing error is the one to report, and deleting the endpoint removes its services
+                // again.
                 let _ = self.unpublish(&endpoint).await;
                 return Err(error);
             }

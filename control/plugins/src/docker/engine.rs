@@ -49,7 +49,7 @@ pub(super) struct Engine {
 
 pub(super) struct Events {
     body: Incoming,
-    /// The start of a line that is not complete yet.
+    /// Received bytes of an event whose terminating newline has not arrived yet.
     buffer: Vec<u8>,
 }
 
@@ -76,7 +76,7 @@ impl Engine {
         self.list("/containers/json", filters).await
     }
 
-    /// Looks up a network. Unlike an inspection, the list does not query the network's driver.
+    /// Looks up a network in Docker's network list. Inspecting the network instead would make Docker call back into its driver.
     pub(super) async fn network(&self, id: &str) -> Result<Option<NetworkDetails>> {
         Ok(self.fetch::<Vec<_>>(&with_filters("/networks", &json!({ "id": [id] }))).await?.pop())
     }
@@ -145,8 +145,8 @@ impl Engine {
 }
 
 impl Events {
-    /// Waits for data, and returns the events that it completes; `None` at the end of the stream.
-    /// Malformed events are skipped. Cancelling it loses nothing.
+    /// Waits for data, and returns the events that are now complete; `None` at the end of the stream. Malformed events are skipped. This
+    /// method is cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Event>>> {
         let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
         self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());

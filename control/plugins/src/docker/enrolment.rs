@@ -27,7 +27,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::autolock::UnlockKey;
 use super::engine::{Engine, EngineError};
 
-/// The TCP port on swarm managers.
+/// The TCP port of the enrolment server, which runs on swarm managers.
 pub(super) const PORT: u16 = 7951;
 /// The DNS name that a swarm's CA puts into the certificates of managers only.
 const MANAGER_NAME: &str = "swarm-manager";
@@ -106,7 +106,7 @@ impl Credentials {
         for root in CertificateDer::pem_slice_iter(roots.as_bytes()) {
             store.add(root?)?;
         }
-        // The swarm keeps its own data in PEM headers, which rustls does not read.
+        // Strip the PEM headers, in which Docker stores swarm metadata, because rustls cannot parse them.
         let key = key.lines().filter(|line| !line.contains(':')).collect::<Vec<_>>().join("\n");
         Ok(Self {
             roots: Arc::new(store),
@@ -178,7 +178,7 @@ impl Credentials {
     }
 }
 
-/// A node's ID is a DNS name in its certificate.
+/// Whether the certificate was issued to the swarm node with the ID `node`. Swarm certificates carry that ID as a DNS name.
 fn belongs_to_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
     let pair = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
     pair.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
@@ -231,7 +231,7 @@ mod tests {
         tokio::join!(response, client.send_request(client_end, &request)).1.ok()
     }
 
-    /// The token that a client gets, which is the ID that the server has authenticated.
+    /// Requests a join token for the node ID `claimed`. The test server returns the authenticated node ID as the token.
     async fn enrol(server: &Credentials, client: &Credentials, claimed: &str) -> Option<String> {
         let invitation = exchange(server, client, Request::Invite(claimed.to_owned())).await;
         invitation.map(|invitation: Invitation| invitation.token)

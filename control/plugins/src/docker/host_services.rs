@@ -44,7 +44,7 @@ impl HostServices {
     /// Creates, updates and deletes services to match `desired`.
     pub(super) async fn reconcile(&mut self, desired: &Services) -> Failures {
         if self.last_resync.elapsed() > RESYNC_INTERVAL {
-            // A user may have changed or removed a service.
+            // Apply all services again periodically, because a user may have changed or removed one.
             self.applied_since_resync.clear();
             self.last_resync = Instant::now();
         }
@@ -116,7 +116,7 @@ impl HostServices {
                 self.client.update_service(&spec, &keys).await?;
             }
             None => {
-                // Written first, so that a crash leaves no service without an owner.
+                // Write the state file before creating the service, so that a crash leaves no service without an owner.
                 self.state.write(name, Some(Entry::owned(&spec.network)))?;
                 if let Err(error) = self.client.create_service(&spec).await {
                     self.state.write(name, None)?;

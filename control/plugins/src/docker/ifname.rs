@@ -9,7 +9,7 @@ use super::reply::InterfaceName;
 
 const OPTION: &str = "com.docker.network.endpoint.ifname";
 
-/// The name that `CreateEndpoint` requests, with a warning if it may not take effect.
+/// The device name in a `CreateEndpoint` request, if any. Logs a warning if Docker may not apply that name.
 pub(super) fn requested(request: &EndpointRequest) -> Option<String> {
     let name = request.options.as_ref()?.others.get(OPTION)?.as_str()?;
     if !config::is_device(name) {

@@ -113,7 +113,7 @@ impl Driver {
         if !request.sub_pool.is_empty() {
             parse_one_of(network, "ip_range", &network.ip_range, &request.sub_pool)?;
         }
-        // Docker keeps requesting pools until one overlaps no route of the host.
+        // Fail on a repeated request for any pool: Docker would keep asking until it gets one that overlaps no route of the host.
         if !self.pools.offered.borrow_mut().insert((name.to_owned(), pool))
             && request.pool.is_empty()
         {
@@ -203,7 +203,7 @@ impl Driver {
             ..EndpointSpec::default()
         };
         let endpoint = self.api().await.create_endpoint(&spec).await?;
-        // Docker names its first subnet even if only another one has free addresses.
+        // Match by IP version only: Docker requests an address from its first subnet even if only another subnet has free addresses.
         let is_same_family = |address: &IpNet| address.addr().is_ipv4() == pool.addr().is_ipv4();
         let Some(address) = endpoint.address.into_iter().find(is_same_family) else {
             self.api().await.delete_endpoint(&reservation).await?;

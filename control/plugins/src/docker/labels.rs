@@ -36,8 +36,8 @@ pub(super) enum SpecError {
     SwarmKey(&'static str),
 }
 
-/// Translates each service once for each of its networks that is heddle's. A service with an unlisted
-/// network is an error instead of being omitted: Docker lists no swarm networks while there is no leader.
+/// Builds one heddle service for each pair of a swarm service and a heddle network that it is attached to. A network missing from
+/// `networks` gives an error instead of being skipped, because Docker lists no swarm networks while the swarm has no leader.
 pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]) -> DesiredSpecs {
     let networks: BTreeMap<_, _> =
         networks.iter().map(|network| (&network.id, heddle_name(network))).collect();
@@ -122,7 +122,7 @@ fn label_keys(service: &Service) -> Result<Keys, SpecError> {
     }
 }
 
-/// The address of `ADDRESS/LENGTH`.
+/// Parses the IP address from CIDR notation (`ADDRESS/LENGTH`).
 fn address(text: &str) -> Option<IpAddr> {
     Some(text.parse::<IpNet>().ok()?.addr())
 }

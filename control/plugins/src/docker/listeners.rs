@@ -8,8 +8,8 @@ use dataplane::wire::protocol::{TCP, UDP};
 
 use super::engine_objects::PortConfig;
 
-/// Covers all ports, with a listener of its own for each one that is `published` in ingress mode. A
-/// listener has one published port, so further ones for the same target stay with Docker's ingress.
+/// Builds listeners that cover all ports, with a separate listener for each port that is `published` in ingress mode. A listener has only
+/// one published port, so further host ports for the same target are left to Docker's ingress network.
 pub(super) fn all_ports(published: &[PortConfig]) -> Vec<Listener> {
     let mut listeners = Vec::new();
     for (protocol, name) in [(TCP, "tcp"), (UDP, "udp")] {

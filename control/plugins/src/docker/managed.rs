@@ -16,7 +16,7 @@ const SOCKET_NAME: &str = "heddle.sock";
 const PROGRAM_NAME: &str = "heddle";
 /// The host directories with the executable's shared libraries.
 const LIBRARY_DIRS: [&str; 3] = ["/usr", "/lib", "/lib64"];
-/// Mount points of the host's directories.
+/// The paths inside the plug-in at which the host's API and state directories are mounted.
 const API_MOUNT_POINT: &str = "/host/api";
 const STATE_MOUNT_POINT: &str = "/host/state";
 
@@ -91,7 +91,7 @@ fn api_mount(socket: &Path) -> (Value, PathBuf) {
     (mount(source, Path::new(API_MOUNT_POINT), "ro"), path_in_plugin)
 }
 
-/// A non-recursive bind mount: a container's namespace lives as long as it is mounted anywhere.
+/// Describes a bind mount. It is non-recursive, because a submount of a container's network namespace would keep that namespace alive.
 fn mount(source: &Path, destination: &Path, access: &str) -> Value {
     json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind", access] })
 }

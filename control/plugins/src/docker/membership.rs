@@ -57,23 +57,23 @@ pub(super) async fn leave(client: &AsyncClient) -> Result<(), Error> {
     let Some(this_host) = status.local_member().filter(|this_host| this_host.node.is_some()) else {
         return Ok(());
     };
-    // A manager keeps voting until the others have agreed to its removal.
+    // A cluster manager remains a Raft voter until the other managers have committed its removal.
     if this_host.role == ClusterRole::Manager {
         let is_removed =
             post_cluster(client, "dismiss", &json!({ "host": this_host.name })).await.is_ok();
-        // A manager does not force its way out while the cluster has members outside the swarm, which may depend on it.
+        // Do not force a manager to leave while the cluster has members outside the swarm, which may depend on it.
         if is_removed || status.members.iter().any(|member| member.node.is_none()) {
             return Ok(());
         }
     }
-    // With `force`, it leaves also if no manager responds.
+    // With `force`, this host leaves the cluster even if no manager responds.
     post_cluster(client, "leave", &json!({ "force": true })).await?;
     tracing::info!("left the cluster of the swarm");
     Ok(())
 }
 
-/// The changes for the `nodes` of a swarm, which must have been read after the `members`. Those
-/// that add managers come first, and dead members go before live ones, which keeps the quorum.
+/// Plans the membership changes that make the cluster match the swarm's `nodes`, which must have been read after the `members`. To keep the
+/// quorum, changes that add managers come first, and dead members are demoted or removed before live ones.
 pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Vec<Action<'m>> {
     let bindings = bindings(members, swarm, nodes);
     let is_bound_already = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
@@ -110,9 +110,8 @@ pub(super) fn promotions<'m>(members: &'m [Member], managers: &[Manager]) -> Vec
     members.iter().filter(|member| member.role == ClusterRole::Worker).filter_map(promote).collect()
 }
 
-/// Whether this host has to recover the cluster: it leads the swarm, and so many voters are both silent
-/// and out of the swarm's Raft group that the others are no majority. A partition or a failure takes
-/// no node out of that group; only an operator does.
+/// Whether this host must force a recovery of the cluster: it is the swarm leader, and at least half of the cluster's voters are both dead
+/// and no longer in the swarm's Raft group. Only an operator removes a node from that group; a partition or a failure does not.
 pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) -> bool {
     let raft_status = |id: &str| nodes.iter().find(|node| node.id == id)?.manager_status.as_ref();
     let this_node =
@@ -131,9 +130,9 @@ fn promotion<'m>(member: &'m Member, manager: &Manager) -> Option<Action<'m>> {
     Some(Action::Promote(member, manager.address()?))
 }
 
-/// Pairs live members that have no ready node with ready nodes that have no member. A host that has
-/// left the swarm and joined it again is a new node at the same address. The swarm must confirm that
-/// address for the old node too, or a member could evade its removal by reporting another node's.
+/// Matches live cluster members that are bound to no ready swarm node with ready nodes that have no member, by address or else by name. A
+/// host that rejoins the swarm is a new node at the same address. The swarm must list that address for the old node too; otherwise a member
+/// could avoid removal by reporting another node's address.
 fn bindings<'m, 'n>(
     members: &'m [Member],
     swarm: &str,
@@ -228,7 +227,7 @@ mod tests {
         assert_eq!(plan(&members, "s", &nodes), expected);
     }
 
-    /// Three managers, of which this host is the first, and leads the swarm.
+    /// Test data: three managers, as cluster members and as swarm nodes. The first is this host and the swarm leader.
     fn managers() -> ([Member; 3], [Node; 3]) {
         let ids = [(1, "a"), (2, "b"), (3, "c")];
         let member = |(number, id)| Member {

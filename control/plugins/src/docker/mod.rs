@@ -113,7 +113,7 @@ impl Plugin {
                     let task_driver = Rc::clone(&driver);
                     cleanups.spawn_local(retry(async move || task_driver.clean_up_once().await));
                 }
-                // A running engine keeps its connections open.
+                // A running Docker Engine keeps its connections open, so a period without any connection means that it has exited.
                 () = tokio::time::sleep(ENGINE_IDLE_TIMEOUT), if was_connected && connections.is_empty() => {
                     was_connected = false;
                     driver.schedule_orphan_cleanup();
@@ -156,7 +156,7 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
     })
 }
 
-/// Removes a previous process's address reservations, or in a swarm the networks that were freed.
+/// Cleans up at start: removes the address reservations of a previous plug-in process or, in a swarm, networks marked for removal.
 async fn remove_leftovers(driver: Rc<Driver>) {
     if driver.scope == Scope::Local {
         return retry(async || driver.release_stale_reservations().await).await;
@@ -191,7 +191,7 @@ async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
     }
 }
 
-/// Docker shows the text in `Err` to the user.
+/// Handles one HTTP request from Docker. An error is returned in the JSON field `Err`, which Docker shows to the user.
 async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<Bytes>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let result = async {
@@ -214,7 +214,7 @@ async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<B
     response
 }
 
-/// An empty body is `null`.
+/// Parses a JSON request body. An empty body gives `null`.
 fn read(bytes: &[u8]) -> Result<Value> {
     if bytes.trim_ascii().is_empty() {
         return Ok(Value::Null);

@@ -27,11 +27,11 @@ use super::swarm::ENROLMENT_ERROR_FILE;
 use super::swarm_api::{Member, SwarmObject};
 use super::{managed, membership, swarm_api, tasks};
 
-/// The managed plug-in. With the tag `latest`, it would hide the local driver `heddle`.
+/// The name of the managed plug-in. With the tag `latest`, it would shadow the host-local network driver `heddle`.
 const PLUGIN: &str = "heddle:swarm";
 /// The name of the swarm config object that elects the cluster's creator. Its label of the same name holds the creator's node ID.
 const CREATOR_CONFIG: &str = "heddle-cluster";
-/// The polling intervals while the set-up is incomplete, and afterwards.
+/// The intervals for polling Docker Engine: while the swarm set-up is incomplete, and after it has completed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A node has left its swarm after this many consecutive polls in which it was inactive.
@@ -40,9 +40,9 @@ const INACTIVE_POLLS_TO_LEAVE: u32 = 2;
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cluster is recovered after this many consecutive polls that found its quorum lost.
 const POLLS_BEFORE_RECOVERY: u32 = 3;
-/// A request that the engine forwards to a failed leader would block for 20 s.
+/// The timeout for listing the swarm's nodes. Without it, a request that Docker forwards to a failed leader would block for 20 s.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
-/// A rate limit for the enrolment server, whose TLS handshakes with unauthenticated clients run on the control thread.
+/// The minimum time between accepted enrolment connections, because TLS handshakes with unauthenticated clients run on the control thread.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CLIENTS: usize = 256;
 /// An error is logged when it has occurred this often in a row. Earlier ones are usual during a start.
@@ -102,7 +102,7 @@ enum SetupError {
 }
 
 impl NodeSetup {
-    /// For the Docker socket `engine` and the daemon at `api`. The plug-in keeps its files in `state`.
+    /// Creates the set-up task for the Docker socket `engine` and the daemon at `api`. The plug-in keeps its files in `state`.
     pub fn new(engine: &Path, api: &Path, state: &Path) -> Self {
         Self {
             engine: Engine::at(engine),
@@ -150,7 +150,7 @@ impl NodeSetup {
         }
     }
 
-    /// Returns whether the set-up is complete.
+    /// Runs one round of plug-in installation and cluster enrolment. Returns whether the set-up is complete.
     async fn poll(&mut self) -> Result<bool, SetupError> {
         let state = self.engine.node_state().await;
         self.has_reported_address &= matches!(state, Ok(NodeState::Manager | NodeState::Worker));
@@ -229,7 +229,7 @@ impl NodeSetup {
         Ok(swarm_api::set_address(&self.client, None).await?)
     }
 
-    /// Stores why this node is not in the cluster, for the plug-in, which then refuses tasks.
+    /// Writes the reason why this node failed to join the cluster to a file. The plug-in reads that file and rejects swarm tasks.
     fn record_enrolment_error(&self, error: Option<&SetupError>) {
         let path = self.state.join(ENROLMENT_ERROR_FILE);
         let (old_text, new_text) = (fs::read_to_string(&path).ok(), error.map(ToString::to_string));
@@ -243,7 +243,7 @@ impl NodeSetup {
         }
     }
 
-    /// Applies every change that it can, and returns the first error.
+    /// Updates the cluster's members and roles to match the swarm's nodes. Continues after errors, and returns the first one.
     async fn sync_members(&mut self, is_manager: bool) -> Result<(), SetupError> {
         let quorum_lost_polls = mem::take(&mut self.quorum_lost_polls);
         let (engine, client) = (&self.engine, &self.client);
@@ -255,7 +255,7 @@ impl NodeSetup {
         let actions = if is_manager {
             let fetch_nodes = async {
                 let swarm: Swarm = engine.fetch("/swarm").await?;
-                // A node that was skipped as malformed would count as removed.
+                // Fail on a malformed node instead of skipping it, because a skipped node would be treated as removed from the swarm.
                 let nodes: Vec<Node> = engine.fetch("/nodes").await?;
                 Ok((swarm.id, nodes))
             };
@@ -265,7 +265,8 @@ impl NodeSetup {
                     self.quorum_lost_polls = quorum_lost_polls + 1;
                     return Ok(());
                 }
-                // The cluster may have a quorum, if only gossip is blocked. The plan then still applies.
+                // Recovery can fail because the cluster still has a quorum and only gossip is blocked. The membership changes then still
+                // apply.
                 result = swarm_api::post_cluster(client, "recover", &json!({}))
                     .await
                     .map_err(Into::into);
@@ -344,7 +345,7 @@ impl NodeSetup {
         if let Some(creator) = creator {
             return Ok(creator);
         }
-        // A config cannot be empty. The data is a newline.
+        // Docker rejects a swarm config without data, so the data is a single newline.
         let config = json!({ "Name": CREATOR_CONFIG, "Labels": { CREATOR_CONFIG: this_node }, "Data": "Cg==" });
         engine.post_json("/configs/create", &config).await?;
         Ok(this_node.to_owned())
@@ -403,11 +404,12 @@ impl EnrolmentServer {
         }
     }
 
-    /// A certificate outlives its node's removal, so the swarm is asked for the node and its role.
+    /// Creates a join token for the swarm node `id`. The swarm is queried for the node and its role, because a removed node's certificate
+    /// stays valid.
     async fn invite(&self, id: &str) -> Result<Invitation, SetupError> {
         let node: Node = self.engine.fetch(&format!("/nodes/{id}")).await?;
         let member = self.client.cluster_member().await?;
-        // The engine also finds a node by its host name.
+        // Require an exact ID match, because Docker Engine also looks nodes up by host name.
         let member = member.filter(|_| node.id == id);
         let member = member.ok_or_else(|| SetupError::UnknownNode(id.to_owned()))?;
         // Version 1 of the cluster protocol cannot tie a join token to a swarm node.

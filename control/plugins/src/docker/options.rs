@@ -104,7 +104,7 @@ const OPTIONS: [(&str, Kind); 25] = [
     (PORT_OPTION, Kind::Text),
 ];
 
-/// The requested network. Its default name derives from the Docker ID.
+/// Builds the heddle network that a `CreateNetwork` request describes. Its default name derives from the Docker network ID.
 pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
     let mut body = parse_options(network_options(request))?;
     body.entry("name").or_insert_with(|| super::driver::object_name(&request.network).into());
@@ -136,7 +136,7 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
     Ok(Network::from_keys(body)?)
 }
 
-/// Sets `driver` to the one that the other keys need, or else to `default`, unless it is given.
+/// Sets `driver`, unless it is given: to the driver that the other keys require (such as overlay for `encrypted`), or else to `default`.
 pub(super) fn infer_driver(keys: &mut Keys, default: &str) {
     let driver =
         if keys.get("encrypted").is_some_and(|value| *value == true) || keys.contains_key("vni") {
@@ -158,7 +158,7 @@ pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = 
     subnets(request).flat_map(default_gateways).flatten().map(|net| net.addr())
 }
 
-/// The `--opt` options that describe the network, and not how this engine attaches containers.
+/// The `--opt` options that configure the network itself, without those that only affect how this Docker Engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
     let is_local = |key: &str| [PORT_OPTION, HOST_IP_OPTION, DEVICE_PREFIX].contains(&key);
     let options =
@@ -192,7 +192,7 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
     Ok(Entry {
         name: network.name.clone(),
         has_veths: has_veths(request, network.has_offload())?,
-        // To Docker, 0.0.0.0 here is the default: all addresses of both versions.
+        // In this option, Docker treats 0.0.0.0 as the default: all IPv4 and IPv6 addresses.
         host_address: host_address
             .filter(|address| !(address.is_ipv4() && address.is_unspecified())),
         device_prefix: device_prefix.filter(|prefix| !prefix.is_empty()),
@@ -232,7 +232,7 @@ pub(super) fn parse_options<'o>(
         }
         let Some((key, text)) = translate(option, text)? else { continue };
         let mut value = read(key, text)?;
-        // Docker has one option for each IP version.
+        // Docker has separate IPv4 and IPv6 options for `snat`, so their address lists are merged.
         if let (Some((_, Value::Array(earlier))), Value::Array(addresses)) =
             (parsed_keys.get_mut("snat").filter(|_| key == "snat"), &mut value)
         {
@@ -254,7 +254,7 @@ pub(super) fn parse_options<'o>(
     Ok(keys)
 }
 
-/// Reads `parent=eth0.10` as VLAN 10 of eth0, unless a device has that name or other keys say otherwise.
+/// Splits `parent=eth0.10` into the parent eth0 and VLAN 10, unless a device has that name or other keys conflict with the split.
 fn split_vlan(keys: &mut Keys, has_device: impl Fn(&str) -> bool) {
     let may_split =
         !keys.contains_key("vlan") && keys.get("driver").is_none_or(|driver| driver == "vlan");
@@ -286,7 +286,7 @@ pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, Opt
     Ok(names.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect())
 }
 
-/// Docker sends 0.0.0.0/0 for a network without IPAM.
+/// The request's IPv4 and IPv6 subnets, without the placeholder 0.0.0.0/0 that Docker sends for a network without IPAM.
 fn subnets(request: &CreateNetwork) -> impl Iterator<Item = &Subnet> {
     let subnets = [&request.v4, &request.v6].into_iter().flatten().flatten();
     subnets.filter(|subnet| subnet.pool.prefix_len() > 0)

@@ -17,7 +17,7 @@ impl Driver {
         self.cleanup_needed.notify_one();
     }
 
-    /// Removes the previous engine's orphans, once for each engine.
+    /// Removes the endpoints and networks that a previous Docker Engine left behind. It runs once after each restart of the engine.
     pub(super) async fn clean_up_once(&self) -> Result<()> {
         // Other requests wait here, so that their objects are not mistaken for orphans.
         let _guard = self.cleanup_lock.lock().await;

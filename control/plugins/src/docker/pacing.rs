@@ -31,7 +31,7 @@ impl Pacing {
             .clamp(MIN_PAUSE, MAX_PAUSE)
     }
 
-    /// The time allowed for the next poll. It doubles on expiry, so that a slow engine can respond.
+    /// The timeout of the next poll. It doubles after a poll has timed out, so that a slow Docker Engine can respond.
     pub(super) fn timeout(&self) -> Duration {
         (self.last_poll * 2).clamp(MIN_TIMEOUT, MAX_TIMEOUT)
     }

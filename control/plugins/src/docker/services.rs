@@ -24,14 +24,14 @@ use super::swarm_api::{self, Services};
 use super::tasks;
 use crate::Error;
 
-/// The name under which errors are logged that concern no single service.
+/// The placeholder service name for logging errors that are not specific to one service.
 const ALL_SERVICES: &str = "the swarm's services";
 /// The interval at which unchanged services are submitted again: a user may have changed one.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
-/// The cluster follows a promotion in the swarm within this time.
+/// The time allowed for heddle's cluster to promote a host after its node has become a swarm manager.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why services are not in sync, by name.
+/// The error message of each service that could not be synchronized, by service name.
 pub(super) type Failures = BTreeMap<String, String>;
 
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ pub struct Watcher {
     logged_failures: Failures,
 }
 
-/// The last services that the cluster has processed completely.
+/// The last list of swarm services that was submitted to heddle's cluster and fully processed, with its errors and time.
 struct Submission {
     services: Services,
     failures: Failures,
@@ -98,7 +98,7 @@ impl Watcher {
         })
     }
 
-    /// Follows Docker until the future is dropped.
+    /// Keeps heddle's services and backends in sync with the swarm, until the future is dropped.
     pub async fn watch(self) {
         let tasks = tasks::announce(self.engine.clone(), self.client.clone());
         tokio::join!(self.sync_services(), tasks);
@@ -129,7 +129,7 @@ impl Watcher {
     async fn poll(&self) -> Result<SwarmSnapshot, SyncError> {
         let state = self.engine.node_state().await?;
         let status = swarm_api::status(&self.client).await?;
-        // The engine of any other node would log an error for every request.
+        // Query only swarm managers: on any other node, Docker Engine would log an error for each of these requests.
         let (swarm, desired) = match state {
             NodeState::Manager => {
                 (self.engine.fetch::<Swarm>("/swarm").await?.id, self.fetch_services().await?)
@@ -185,7 +185,7 @@ impl Watcher {
                     .extend(self.host_services.release(|name| !services.contains_key(name)).await);
                 failures.extend(self.submit(&snapshot.swarm, revision, services).await?);
             }
-            // A demoted manager leaves its services alone: another manager transfers them to the cluster.
+            // A demoted manager does not delete the services that it owns: another manager transfers them to the cluster.
             (NodeState::Unknown, _) | (NodeState::Worker, Some(_)) => {}
             _ => failures.extend(self.host_services.reconcile(&services).await),
         }

@@ -49,7 +49,7 @@ impl Driver {
         wait_for_cluster(async || Ok(self.api().await.cluster_member().await?.is_some())).await?;
         self.remove_freed(|freed| freed == name).await?;
         let key = format!("{ALLOCATED_PREFIX}{}", request.network);
-        // A repeated request carries the returned options, or reaches the same host.
+        // Detect a repeated allocation: it carries options that an earlier reply returned, or this host has already recorded it.
         let is_repeat = name == object_name(&request.network)
             || params.contains_key("vni")
             || self.state.find(&key).is_some();
@@ -90,7 +90,7 @@ impl Driver {
         result
     }
 
-    /// Maps a swarm network to heddle's network. A host outside a cluster creates it.
+    /// Records the heddle network that backs a swarm network on this node. A host outside a cluster also creates that network.
     pub(super) async fn create_swarm_network(&self, request: &CreateNetwork) -> Result<()> {
         let requested = options::network(request)?;
         let name = requested.name.clone();

@@ -18,7 +18,7 @@ use super::swarm_api::{self, Task, TaskState};
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
 const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
-/// The interval at which containers are listed without an event.
+/// The interval at which the containers are listed again even if no event has arrived.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -29,7 +29,7 @@ pub(super) async fn announce(engine: Engine, client: AsyncClient) {
     follow_engine("announce this node's swarm tasks", follow).await;
 }
 
-/// Repeats `follow`, which ends with the engine's event stream. Logs each distinct error once.
+/// Runs `follow` again whenever Docker Engine's event stream ends or fails. Logs each distinct error once.
 pub(super) async fn follow_engine(
     purpose: &str,
     mut follow: impl AsyncFnMut() -> Result<(), SyncError>,
@@ -49,8 +49,8 @@ pub(super) async fn follow_engine(
     }
 }
 
-/// Announces the tasks after each event, until the engine ends the stream. `stopping` has the IDs of
-/// the containers that were told to stop, which the engine lists as running.
+/// Reports this node's swarm tasks to the daemon after each event, until Docker Engine ends the stream. `stopping` has the IDs of
+/// containers that received a stop signal but are still listed as running.
 async fn announce_on_events(
     engine: &Engine,
     client: &AsyncClient,

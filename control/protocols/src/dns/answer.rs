@@ -34,7 +34,7 @@ pub fn answer(
     }
     if let Some(name) = name.strip_suffix(PODMAN_DOMAIN) {
         let response = zones.find(scope, name).map(|hit| address_response(&hit, question, random));
-        // Only an explicitly configured upstream can be Podman's own DNS server, which may know the name.
+        // An unknown `.dns.podman` name gets NXDOMAIN unless upstreams are configured, which may be Podman's own DNS server.
         let is_final = zones.upstreams(scope).flatten().is_none();
         return response.or_else(|| is_final.then(|| nxdomain(&question.name)));
     }

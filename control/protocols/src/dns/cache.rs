@@ -26,7 +26,7 @@ const MAX_NEGATIVE_TTL: u32 = 300;
 /// A cache key: the question, its DNSSEC flags and the upstream resolvers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Key {
-    /// Networks with different upstreams may get different responses.
+    /// The upstream resolvers. They are part of the key, because different upstreams may give different responses.
     pub upstreams: Arc<[SocketAddr]>,
     name: LowerName,
     kind: RecordType,
@@ -91,7 +91,7 @@ impl Cache {
         Some(response)
     }
 
-    /// Caches a response of `bytes` on the wire, unless its TTL is zero.
+    /// Caches a response, unless its TTL is zero. `bytes` is its size on the wire.
     pub fn put(&mut self, key: &Key, response: &Response, bytes: usize, now: Duration) {
         self.put_with_max_ttl(u32::MAX, key, response, bytes, now);
     }

@@ -13,7 +13,7 @@ pub(crate) struct ConnectionLimit {
     pub(crate) per_client: usize,
 }
 
-/// An open connection of a client `C`.
+/// The state of one open TCP connection, for choosing which to evict. `C` identifies the client.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Usage<C> {
     pub(crate) client: C,

@@ -52,7 +52,7 @@ struct InFlightQuery<C, W> {
     question: Query,
     /// The query's options for each upstream; `None` for an upstream that has failed.
     upstream_options: Vec<Option<QueryOptions>>,
-    /// How many upstreams, from the first on, have been queried.
+    /// The number of upstreams that have been queried so far, in their configured order.
     started_count: usize,
     waiters: Vec<(C, W)>,
     started_at: Duration,
@@ -162,7 +162,8 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         QueryOutcome::Begun(self.last_number)
     }
 
-    /// The index, address and message of each upstream that has been started and has not failed.
+    /// The query messages to send, each with its upstream's index and address: one per upstream that failover has reached and that has not
+    /// failed.
     pub fn messages(&self, query: u64) -> Vec<(usize, SocketAddr, Vec<u8>)> {
         let Some(query) = self.in_flight.get(&query) else { return Vec::new() };
         let upstreams = query.key.upstreams.iter().zip(&query.upstream_options).enumerate();
@@ -273,7 +274,7 @@ impl<C, W> InFlightQuery<C, W> {
         self.next_start().map_or(due, |start| start.min(due))
     }
 
-    /// When the next upstream is started if no earlier one fails; `None` if all have been.
+    /// When to query the next upstream, unless a failure triggers that sooner; `None` if all upstreams have been queried.
     fn next_start(&self) -> Option<Duration> {
         let last_index = u32::try_from(self.upstream_options.len().checked_sub(1)?).ok()?;
         let next_index =

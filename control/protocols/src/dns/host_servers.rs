@@ -22,7 +22,7 @@ pub(super) struct HostServer {
     is_wildcard: bool,
 }
 
-/// The host's name servers, as of at most [`REFRESH_INTERVAL`] ago.
+/// The name servers that run on this host, cached for up to [`REFRESH_INTERVAL`].
 #[derive(Debug, Default)]
 pub(super) struct HostServers {
     /// The addresses at which other programs have bound UDP port 53.
@@ -33,8 +33,8 @@ pub(super) struct HostServers {
 }
 
 impl HostServer {
-    /// The upstreams for a query to this server's gateway. A wildcard socket does not show that its
-    /// program serves this network, or this IP version, so the `system` resolvers follow it.
+    /// The upstreams for queries sent to this server's gateway address: the server itself, then the `system` resolvers if its socket is a
+    /// wildcard, since it may not serve this network or IP version.
     pub(super) fn upstreams(self, system: &[SocketAddr]) -> Arc<[SocketAddr]> {
         let fallbacks = system.iter().filter(|ip| self.is_wildcard && **ip != self.address);
         std::iter::once(self.address).chain(fallbacks.copied()).collect()
@@ -98,8 +98,8 @@ fn is_published(model: &Model, address: IpAddr) -> bool {
     })
 }
 
-/// Whether the host has the address: the kernel then selects it as the source too. Otherwise a query
-/// would go to another machine, or through a `parent` device back to heddle. Sends nothing.
+/// Whether the server's address is assigned to this host, detected by the kernel selecting it as the source address; no packet is sent. A
+/// query to a non-local address would go to another machine, or loop back to heddle through a `parent` device.
 fn is_local(server: SocketAddr) -> bool {
     let source = UdpSocket::bind(super::upstream::wildcard_for(server))
         .and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr()));

@@ -145,7 +145,7 @@ impl Request {
         let (header, question) = head.split_at_checked(HEADER_LEN)?;
         let mut message = Compressor::new(header, question)?;
         let sections = [&response.answers, &response.authorities, &response.additionals];
-        // The length of the message with no record, with one, and so on.
+        // `lengths[n]` is the length of the message with its first `n` records.
         let mut lengths = vec![message.bytes.len()];
         for record in sections.into_iter().flatten() {
             if message.push(record).is_none()

@@ -16,14 +16,14 @@ use netdev::netns::{self, Identity, Netns, identity_of};
 use super::netns_sockets::{NetnsSockets, OpenError};
 use super::zone::Zones;
 
-/// The intervals between scans for container namespaces: the first applies while an expected namespace is missing.
+/// The interval between scans for container namespaces while an expected namespace is missing.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a scan is this multiple of the scan's duration, up to [`MAX_SCAN_PAUSE`].
 const SCAN_IDLE_FACTOR: u32 = 100;
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(2);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Namespaces entered per scan, so that queries are not starved.
+/// The maximum number of namespaces in which one scan opens sockets, so that scanning does not delay queries.
 const MAX_OPENS_PER_SCAN: usize = 32;
 
 /// The namespaces that should have a DNS listener, and those that have one.
@@ -76,9 +76,9 @@ impl NetnsListeners {
         self.by_number.get(&number)
     }
 
-    /// The networks whose names a client of a gateway can resolve: the gateway's network, and for a Podman container all its other
-    /// networks, because its resolver takes the first gateway's NXDOMAIN as final. The latter needs anti-spoofing, without which the
-    /// address does not identify the container.
+    /// The networks whose names a gateway's client can resolve: the gateway's network and, for a Podman container, all its other networks,
+    /// because its resolver treats the first gateway's NXDOMAIN as final. The other networks are included only with anti-spoofing, without
+    /// which the source address does not identify the container.
     pub(super) fn gateway_scope(
         &self,
         zones: &Zones,
@@ -173,7 +173,7 @@ impl NetnsListeners {
     }
 
     fn add(&mut self, endpoint: &Endpoint) {
-        // Container engines run their own resolver at 127.0.0.11.
+        // Skip devices that a container engine manages, because the engine runs its own resolver at 127.0.0.11.
         let device = &endpoint.spec.device;
         if let Some(netns) = device.netns().filter(|_| !device.is_an_engines()) {
             let endpoints = self.endpoints_by_netns.entry(netns.to_string()).or_default();

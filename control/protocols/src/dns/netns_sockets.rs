@@ -22,8 +22,7 @@ use crate::udp;
 /// The address of Docker's embedded resolver.
 const RESOLVER_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 const BACKLOG: i32 = 1024;
-/// Bytes of queries that may wait in one container, as the kernel counts them.
-/// The kernel's default of 208 KiB loses part of a burst of 200 queries.
+/// The UDP receive buffer size (`SO_RCVBUF`) per container. The kernel's default of 208 KiB drops part of a burst of 200 queries.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 const SOCKET_FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
@@ -98,7 +97,7 @@ impl NetnsSockets {
     fn bind(port: u16) -> io::Result<Self> {
         let (udp, tcp) =
             (bind_socket(SocketType::DGRAM, port)?, bind_socket(SocketType::STREAM, port)?);
-        // On failure the default size remains, which only loses bursts.
+        // If this fails, the socket keeps the default buffer size and may drop bursts of queries.
         let _ = sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES);
         net::listen(&tcp, BACKLOG)?;
         let datagrams = UdpSocket::from_std(udp.into());
@@ -108,9 +107,9 @@ impl NetnsSockets {
 
 fn bind_socket(kind: SocketType, port: u16) -> io::Result<OwnedFd> {
     let socket = net::socket_with(AddressFamily::INET, kind, SOCKET_FLAGS, None)?;
-    // Accepted connections have port 53 and inherit this, so they do not block a new listener.
+    // Accepted connections use port 53 and inherit `SO_REUSEADDR`, so they do not keep another listener from binding that port.
     sockopt::set_socket_reuseaddr(&socket, kind == SocketType::STREAM)?;
-    // During a hot restart both processes bind a fixed port.
+    // `SO_REUSEPORT` lets the old and the new process bind the same fixed port during a hot restart.
     sockopt::set_socket_reuseport(&socket, port != 0)?;
     net::bind(&socket, &SocketAddrV4::new(*RESOLVER_ADDRESS.ip(), port))?;
     Ok(socket)

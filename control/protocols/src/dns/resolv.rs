@@ -109,8 +109,8 @@ pub(super) struct SystemResolvers {
 }
 
 impl SystemResolvers {
-    /// The upstreams, at most [`RELOAD_INTERVAL`] old. An unchanged file is parsed again too,
-    /// because the interface of a zone can appear or get another index.
+    /// The host's resolvers, reloaded if they are older than [`RELOAD_INTERVAL`]. Even an unchanged file is parsed again, because the
+    /// interface named in an IPv6 zone may have appeared or changed its index.
     pub(super) fn upstreams(
         &mut self,
         helper: &PrivilegedHelper,
@@ -191,7 +191,7 @@ fn interface_index(name: &str) -> Option<u32> {
     rustix::net::netdevice::name_to_index(UnixDatagram::unbound().ok()?, name).ok()
 }
 
-/// Whether an error results from the contents of the file system, so that a retry would not help.
+/// Whether a file error is permanent, such as a missing or inaccessible file, so that a retry would not help.
 fn is_persistent(error: &io::Error) -> bool {
     use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
     matches!(error.kind(), NotFound | PermissionDenied | IsADirectory | NotADirectory)

@@ -30,9 +30,9 @@ use super::upstream::Sockets;
 use super::zone::Zones;
 use super::{Command, Counters, WAKER};
 
-/// Messages taken from one container, or from the gateways, before other sources are polled.
+/// The maximum number of queries read from one container, or from the gateway channel, before other sockets are polled.
 const POLL_BUDGET: usize = 64;
-/// Limit on in-flight queries, if the descriptor limit allows as many.
+/// The limit on in-flight upstream queries. A low file descriptor limit reduces it.
 const MAX_IN_FLIGHT: usize = 4096;
 
 pub(super) struct Server {

@@ -60,7 +60,7 @@ impl Sockets {
         message: &[u8],
         registry: &Registry,
     ) -> io::Result<()> {
-        // A truncated response may arrive several times.
+        // Duplicates of a truncated response must not open a second TCP connection.
         if self.sockets_of(key).any(|socket| matches!(socket, Socket::Stream(_))) {
             return Ok(());
         }
@@ -125,7 +125,7 @@ pub(super) fn wildcard_for(server: SocketAddr) -> SocketAddr {
 /// Reads the waiting datagrams. An ICMP port unreachable gives an error.
 fn receive(socket: &UdpSocket) -> io::Result<Vec<Vec<u8>>> {
     let (mut bytes, mut messages) = ([0; 4096], Vec::new());
-    // An upstream sends one response, so a flood is not read to its end.
+    // Limit the reads, so that a flood cannot stall the thread; an upstream sends only one response.
     for _ in 0..16 {
         match socket.recv(&mut bytes) {
             Ok(length) => messages.push(bytes[..length].to_vec()),

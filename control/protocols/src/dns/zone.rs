@@ -18,7 +18,7 @@ const TASKS_PREFIX: &str = "tasks.";
 pub struct Zones {
     model: Model,
     zones: HashMap<SegmentId, Zone>,
-    /// The network of each port of heddle's own host stack.
+    /// Maps each network's gateway port to the network's segment.
     hosts: HashMap<PortId, SegmentId>,
 }
 
@@ -206,7 +206,7 @@ impl Zones {
     fn remove(&mut self, owner: &NameOwner) {
         let Some(zone) = self.zones.get_mut(&owner.segment()) else { return };
         if let NameOwner::Service(service) = owner {
-            // Another service may have taken over a VIP.
+            // Remove only the VIPs that still belong to this service; another service may have taken one over.
             for vip in &service.vips {
                 if zone.vips.get(vip).is_some_and(|holder| holder.spec.name == service.spec.name) {
                     zone.vips.remove(vip);

@@ -18,7 +18,7 @@ use super::quota::Class;
 pub(super) struct FrameInfo<'f> {
     pub(super) mac: MacAddr,
     pub(super) class: Class,
-    /// The source and the destination; `None` for ARP, which fills the neighbour cache by itself.
+    /// The source and destination IP addresses; `None` for ARP, from which smoltcp learns the sender without a neighbour hint.
     pub(super) addresses: Option<[IpAddr; 2]>,
     pub(super) payload: &'f [u8],
 }
@@ -83,7 +83,8 @@ fn inspect_ipv6(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
     Some((class, Some([ip.src_addr().into(), ip.dst_addr().into()]), ip.payload()))
 }
 
-/// Whether an address belongs to another host on the network. Later steps rely on that.
+/// Whether `address` is a unicast address in one of the network's subnets, other than the gateway's own. The code that handles admitted
+/// frames relies on this check.
 fn is_on_link(config: &GatewayConfig, address: IpAddr) -> bool {
     let is_gateway = config.addresses.iter().any(|net| net.addr() == address);
     let is_broadcast = |net: &IpNet| {

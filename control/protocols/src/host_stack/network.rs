@@ -35,7 +35,7 @@ pub(super) const DNS_PORT: u16 = 53;
 /// Fragment reassembly timeout. It is short because senders are on-link and only a few datagrams
 /// can be pending.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Egress polls per step; a 64 KiB datagram fragmented for an MTU of 1500 takes 46.
+/// The maximum number of smoltcp egress polls in a row. Sending a 64 KiB datagram in fragments at an MTU of 1500 takes 46.
 const MAX_EGRESS_POLLS: usize = 64;
 
 /// The gateway on one network.
@@ -46,8 +46,8 @@ pub(super) struct Network {
     config: GatewayConfig,
     counters: Arc<Counters>,
     quotas: Quotas,
-    /// Created with the first packet, since it takes 70 KiB and most networks never need it. With
-    /// full reassembly buffers it takes 330 KiB.
+    /// The smoltcp stack, created on the first packet because it takes 70 KiB (330 KiB with full reassembly buffers) and most networks
+    /// never need it.
     ip_stack: Option<Box<IpStack>>,
     probes: Probes,
     streams: Streams,
@@ -198,7 +198,7 @@ impl IpStack {
         interface.update_ip_addrs(|addresses| {
             let subnets = gateway.addresses.iter();
             for net in subnets.map(|net| IpCidr::new(net.addr().into(), net.prefix_len())) {
-                // smoltcp holds eight addresses. Further gateways get only the pipeline's replies.
+                // smoltcp holds at most eight addresses. Further gateway addresses are answered only by the workers (ARP, ND and echo).
                 let _ = addresses.push(net);
             }
         });

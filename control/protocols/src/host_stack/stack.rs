@@ -108,7 +108,7 @@ impl Stack {
         }
         for index in 0..self.punted.len() {
             let queued_count = self.punted[index].slots().min(BATCH);
-            // A network's first packet may have arrived just after its join command.
+            // Run pending commands first, so that a newly added network exists before its first packet is processed.
             busy |= queued_count > 0 && self.run_commands(now);
             busy |= self.take_punted(index, queued_count, now);
         }
@@ -178,8 +178,7 @@ impl Stack {
             match command {
                 Command::Join(port, config, counters) => self.join(port, config, counters),
                 Command::Leave(port, reply_sender) => {
-                    // Drain its queued packets, so that they cannot reach a later network with this
-                    // port.
+                    // Drain the punt rings first, so that this network's packets cannot reach a later network that reuses its port ID.
                     self.take_all_punted(now);
                     self.networks.remove(&port);
                     self.outbox.remove_network(port);

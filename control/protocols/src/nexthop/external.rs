@@ -131,8 +131,8 @@ impl FibMirror {
         for address in &next_hops {
             match neighbors.get(address).map(|neighbor| neighbor.keeper) {
                 Some(Maintainer::Other) => continue,
-                // During a hot restart the previous process can still mark neighbour entries as managed. If a peer needs a released entry
-                // too, the resolver marks it again.
+                // Already marked as managed, possibly by the previous process during a hot restart; track it so that it is released later.
+                // If a peer needs a released entry too, the next-hop resolver marks it again.
                 Some(Maintainer::Ours) => {}
                 Some(Maintainer::Nobody) | None => _ = netlink.keep_neighbor(device, *address)?,
             }
@@ -162,7 +162,7 @@ impl FibMirror {
             self.managed_neighbors.iter().copied().filter(is_unused).collect();
         for (index, address) in unused_neighbors {
             match netlink.release_neighbor(index, address) {
-                // The entry was removed with its device.
+                // The kernel refuses if the entry was already removed together with its device.
                 Err(Error::Refused { .. }) => {}
                 result => result?,
             }
@@ -187,7 +187,7 @@ fn by_prefix(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefi
     best_routes.into_iter().map(|(prefix, (_, via))| (prefix, via)).collect()
 }
 
-/// Accepts only routes with one next hop on the device, and without a preferred source other than
+/// Classifies a route. It is left to the kernel unless it has exactly one next hop, on `device`, and its preferred source, if any, is in
 /// `local`.
 fn via(entry: &Entry, device: u32, local: &[IpAddr]) -> Via {
     let Ok(route) = &entry.route else { return Via::Kernel };

@@ -187,7 +187,7 @@ impl NextHopResolver {
         let link = underlay_link.map(|(index, link)| (*index, link.mac));
         let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.index());
         if let Some(index) = new_index.or(self.index().filter(|_| self.pending.full_reload)) {
-            // `release` skips the neighbour entries that peers turn out to need.
+            // Queue all managed neighbour entries for release; those that peers still need are skipped later.
             let addresses = kernel.kept(index)?;
             self.pending.releases.extend(addresses.into_iter().map(|address| (index, address)));
         }
@@ -196,8 +196,8 @@ impl NextHopResolver {
         Ok(())
     }
 
-    /// Records a device's state. If it starts or stops running, routes may change without events. The routes of a new device do cause
-    /// netlink events.
+    /// Records a device's state, and schedules route lookups if it started or stopped running, since the kernel then changes routes without
+    /// netlink events. A new device needs no lookups, because its routes do cause events.
     fn update_link(&mut self, index: u32, new_state: Option<Device>) {
         let old_state = match new_state.clone() {
             Some(device) => self.links.insert(index, device),
@@ -207,7 +207,7 @@ impl NextHopResolver {
         if old_state.as_ref().is_some_and(|old| is_running != Some(old.is_running)) {
             self.pending.routes.extend(self.peers.keys());
         } else if old_state.map(|old| old.name) != new_state.map(|new| new.name) {
-            // Error messages contain the device's name.
+            // The device was renamed, added or removed: repeat the lookups whose error messages name a device.
             let uses_other_device =
                 |peer: &Peer| matches!(peer.route, Err(NextHopError::OtherDevice(_)));
             let affected_peers = self.peers.iter().filter(|(_, peer)| uses_other_device(peer));
@@ -240,7 +240,7 @@ impl NextHopResolver {
     fn query_routes(&mut self, kernel: &mut impl Kernel) -> Result<Vec<PortId>, Error> {
         let mut retry_peers = Vec::new();
         let Some(index) = self.index() else {
-            // All routes are looked up when the device appears.
+            // The underlay device is missing, so only report these peers; all routes are looked up when it appears.
             self.dirty.append(&mut self.pending.routes);
             return Ok(retry_peers);
         };

@@ -20,7 +20,7 @@ const MAX_CONFIRMATION_RATE: u32 = 1000;
 const IDLE_SPACING: Duration = Duration::from_millis(600);
 /// Probes of idle paths are sent in batches at this period, which saves wake-ups.
 const IDLE_BATCH_PERIOD: Duration = Duration::from_secs(4);
-/// Below this many bytes of traffic, every inner frame fits the base MTU with any encapsulation.
+/// A path that carried fewer bytes than this counts as idle: each of its frames fits the base MTU with any encapsulation.
 const MIN_ACTIVE_BYTES: u64 = 1000;
 /// The interval between the first probes of new peers, which avoids a burst.
 const START_SPACING: Duration = Duration::from_millis(1);
@@ -70,7 +70,7 @@ impl PathScheduler {
             return;
         }
         self.remove(peer);
-        // An address that moves between peers belongs to the new one.
+        // If another peer had this address, remove that peer's path.
         self.peer(address).into_iter().for_each(|previous_peer| self.remove(previous_peer));
         self.addresses.insert(address, peer);
         let start = self.next_start.max(now);

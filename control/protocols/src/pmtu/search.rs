@@ -59,7 +59,7 @@ pub enum QuotedPacket {
 
 /// How many common MTUs are probed when a confirmation probe is lost, besides the minimum, the base and the reported MTU.
 const FALLBACK_SIZES: usize = 8;
-/// After an ICMP "packet too big" about a tunnel datagram proves false, further ones only trigger early probes for this long.
+/// How long after a false ICMP "packet too big" about a tunnel packet further such errors only trigger probes, without lowering the MTU.
 const DISTRUST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The search for one host's path MTU.
@@ -262,7 +262,7 @@ impl Search {
         match self.state {
             State::Unanswered => {
                 if is_raise_due {
-                    // Forget an old ICMP error that no probe can confirm.
+                    // The peer answers no probes, so discard any MTU learned from an old ICMP error and return to the device's MTU.
                     self.mtu = self.limits.most;
                     self.failing_size = self.limits.most.saturating_add(1);
                 }
@@ -373,7 +373,7 @@ impl Search {
         self.advance(now, random);
     }
 
-    /// Searches above the reported MTU, which has just passed, or ends the search.
+    /// Probes sizes above the reported MTU, which was just confirmed, or completes the search if no sizes remain.
     fn advance(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
         if self.failing_size <= self.mtu {
             self.failing_size = self.limits.most.saturating_add(1);

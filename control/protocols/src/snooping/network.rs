@@ -25,7 +25,7 @@ pub(super) struct Network {
     segment: SegmentId,
     pub(super) host: PortId,
     ports: BTreeMap<PortId, Port>,
-    /// Only groups with members.
+    /// The member ports of each multicast group. Groups without members are removed.
     groups: BTreeMap<IpAddr, BTreeMap<PortId, Member>>,
     /// The groups that have been reported to peers as wanted on this host.
     reported_groups: BTreeSet<IpAddr>,
@@ -79,7 +79,7 @@ impl Network {
         self.schedule(cx);
     }
 
-    /// Records which ports have been closed or reopened. A peer that was reachable counts as reachable until the underlay is reopened.
+    /// Records which ports have been closed or reopened. A peer that was reachable keeps its state until the underlay port is reopened.
     pub(super) fn update_port_states(
         &mut self,
         is_underlay_reopened: bool,
@@ -207,8 +207,8 @@ impl Network {
                 port.router_until.replace(cx.now + OTHER_QUERIER_INTERVAL).is_none();
         }
         match query.group {
-            // The peer gets reports anyway. If this host has a router too, a reply would include a
-            // query, and the two hosts would loop.
+            // Don't answer a query sent for a peer's multicast router: the peer gets periodic reports anyway, and if this host has a router
+            // too, the answer would include a query and the two hosts would loop.
             None if frames::is_for_router(source) => {}
             None => {
                 let due = cx.random_deadline(query.patience.min(QUERY_RESPONSE_INTERVAL) * 3 / 4);
@@ -347,8 +347,7 @@ impl Network {
         }
     }
 
-    /// Sets the network's timer. Once a local port needs every group, it asks peers to forward them
-    /// all.
+    /// Rearms the network's timer. When a local port starts to need every group, this also asks the peers to forward all groups.
     fn schedule(&mut self, cx: &mut Context) {
         let needs_all_groups = self.needs_all_groups();
         if needs_all_groups && !self.is_requesting_all_groups {

@@ -9,8 +9,8 @@ use pipelines::tables::rate_limit::RateLimiter;
 
 use super::{ForwardReason, LAST_MEMBER_INTERVAL, PortKind, ROBUSTNESS, TRANSIT_ALLOWANCE};
 
-/// Group-specific queries per second and port, with a burst of a tenth. Leaves beyond that rate are
-/// accepted without a query.
+/// The rate limit on group-specific queries per second and port, with a burst of a tenth of the rate. Above it, a leave is processed
+/// without a query.
 const MAX_QUERY_RATE: u64 = 2560;
 
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(super) struct Port {
     phase: Phase,
     pub(super) groups: BTreeSet<IpAddr>,
     pub(super) router_until: Option<Duration>,
-    /// When the port stops receiving every group because it has too many.
+    /// Set while the port exceeds the group limit and therefore receives every group: the time at which that ends.
     pub(super) overflow_until: Option<Duration>,
     pub(super) report_due: Option<Duration>,
     query_limit: RateLimiter,
@@ -76,7 +76,7 @@ impl Port {
         self.open_count = open_count;
         self.phase = open_count.map_or(Phase::Closed, |_| Phase::Querying(0, now));
         (self.router_until, self.overflow_until) = (None, None);
-        // A peer gets a report without having sent a query.
+        // Schedule an unsolicited report if the port leads to a peer.
         self.report_due = open_count.filter(|_| self.kind == PortKind::Peer).map(|_| now);
     }
 

@@ -28,7 +28,7 @@ pub(super) use views::View;
 /// Delay before a view's second sample, which is short because rates need two samples.
 const SECOND_SAMPLE_DELAY: Duration = Duration::from_millis(250);
 const TRACE_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
-/// Traced packets queued for drawing. When the queue is full, the daemon reports fewer.
+/// Capacity of the queue of traced packets that wait to be drawn. While it is full, the daemon omits packets from the trace.
 const TRACE_QUEUE_LEN: usize = 256;
 
 /// One API response for a view, and when it was requested.
@@ -39,7 +39,7 @@ pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
         let advice = "heddle top needs a terminal; use `heddle show TOPIC --watch` instead";
         return Err(Failure::wrong(advice));
     }
-    // Connect before the screen is cleared: this is the most likely error.
+    // Contact the daemon before clearing the screen, since a failure to connect is the most likely error.
     client.fetch(&arguments.view.path())?;
 
     // `try_init` also installs a panic hook that restores the terminal.

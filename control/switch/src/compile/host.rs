@@ -45,7 +45,7 @@ fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: H
     let Some(port) = model.host_port(&network.spec.name) else { return };
     let is_on_link = routes.uses_host_port(model, &network.spec.name)
         && routes.addresses(&network.spec).next().is_some();
-    // A host port that is added later in this batch has no row yet.
+    // The network's TAP to the host has no row yet if a later change in this batch adds it.
     match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
         (true, mapped_port) if mapped_port != Some(port.id) => tables.stations.insert(key, port.id),
         (false, Some(mapped_port)) if mapped_port == port.id => _ = tables.stations.remove(key),
@@ -74,8 +74,8 @@ pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAdd
     Some(Frontend::target(slot, is_v4, local.into()).into())
 }
 
-/// The address by which peers know this host's published ports in one IP version: an underlay address, the advertised address, or
-/// a synthetic address derived from it. Released versions do not know synthetic addresses, so they are a last resort.
+/// The address that peers use for this host's published ports in one IP version: an underlay address, the advertised address or, as a last
+/// resort, a synthetic address derived from it, which released versions do not support.
 fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
     let Some(underlay) = &model.underlay else { return Some(Entry { target, address: target }) };

@@ -63,13 +63,13 @@ pub(super) fn remove_stale_sas(tables: &mut Tables, paths: &PeerPaths) {
     stale_spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi));
 }
 
-/// `None` if the underlay's MTU leaves no room for a packet, in which case there are no networks.
+/// Builds a peer's row in the port table. `None` if the underlay's MTU is too small for any inner packet, so that no overlay exists.
 fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) -> Option<Port> {
     let tunnel_network = |network: &Arc<Network>| {
         let (segment, vni, sealed) = (network.id, network.vni?, network.spec.is_encrypted());
         Some(tunnels::Network { segment, vni, sealed })
     };
-    // External clients can reach a published port through any peer, so all peers share its network.
+    // Every peer joins a network that has published ports, because external clients can reach those ports through any peer.
     let is_shared =
         |network: &&Arc<Network>| peer.segments.contains(&network.id) || network.publishes;
     let mut networks: Vec<_> =
@@ -179,8 +179,8 @@ pub(super) fn remove_mac_entries(
     } else if let Some(new) =
         model.residents.get(&station).filter(|new| Some(new.id) == current_port)
     {
-        // An endpoint earlier in this batch has taken over the MAC address, and with it the
-        // link-local address, whose entry was removed above.
+        // An earlier change in this batch gave the MAC address to another endpoint. Restore that endpoint's neighbour entries, since the
+        // entry for the link-local address was removed above.
         add_neighbors(tables, (new.segment, new.mac), &new.addresses);
     }
 }
@@ -189,7 +189,7 @@ pub(super) fn add_neighbors(tables: &mut Tables, owner: MacKey, addresses: &[IpN
     neighbors(owner, addresses).for_each(|neighbor| tables.neighbors.insert(neighbor, owner.1));
 }
 
-/// An endpoint's addresses and its link-local one; none on a trunk, which has no single segment.
+/// The neighbour table keys of an endpoint: its addresses and its link-local address. A trunk has none, as it has no single segment.
 fn neighbors((segment, mac): MacKey, addresses: &[IpNet]) -> impl Iterator<Item = Neighbor> {
     let addresses = addresses.iter().map(IpNet::addr).chain([ipv6::link_local(mac).into()]);
     let addresses = addresses.filter(move |_| segment != SegmentId::NONE);

@@ -58,7 +58,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model) {
     }
     for endpoint in names.iter().flat_map(|name| model.naming(name)) {
         let network = model.networks.get(&endpoint.spec.network);
-        // An endpoint that is added later in this batch gets its row then.
+        // Skip an endpoint that has no row yet: a later change in this batch adds it.
         let has_row = tables.port(endpoint.id).role != Role::Vacant;
         if let Some(network) = network.filter(|_| has_row) {
             let policy = of_endpoint(tables, model, network, endpoint);
@@ -204,7 +204,7 @@ mod tests {
                 assert_eq!(new_rules, old_rules, "unaffected rules are shared");
             }
             old_rules = new_rules;
-            // `a` sends the same flow in each step, and the hit counter persists.
+            // Endpoint `a` sends the same flow in each step, so the rule's hit counter must keep growing across recompilations.
             let policy = tables.port(model.endpoints["a"].id).policy.clone().unwrap();
             let rules = policy.rules.as_ref().unwrap();
             let socket = Socket { address: IpAddr::from([10, 0, 9, 66]).into(), port: 80 };

@@ -54,12 +54,12 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
         || changed_services().next().is_some()
         || changes.iter().any(is_underlay_change);
     if may_change_ports && publish(tables, model) {
-        // Every peer shares the networks with published ports.
+        // Rewrite all peers' rows, because every peer joins each network that has published ports.
         overlay::put_underlay(tables, model, paths);
     }
 }
 
-/// Recompiles services. Their listeners and published ports that a next version lacks get no backends.
+/// Recompiles the services in `next`, leaving no backends for the listeners and published ports that are about to be removed.
 pub(crate) fn close_lost_ports(tables: &Tables, model: &Model, next: &NextServices) -> Tables {
     let mut tables = tables.clone();
     let services = next.keys().filter_map(|name| model.services.get(name));
@@ -81,14 +81,14 @@ pub(crate) fn loses_ports(service: &model::Service, next: &config::Service) -> b
         && service.ports.iter().any(is_lost)
 }
 
-/// Whether a service may serve any of the ports of `old` at this address.
+/// Whether `service` may still listen at `vip` on any of the ports of the listener `old`.
 fn has_listener(service: &config::Service, vip: IpAddr, old: &ListenerConfig) -> bool {
     let has_port =
         |new: &ListenerConfig| new.protocol == old.protocol && overlap(new.ports(), old.ports());
     (service.is_allocated() || service.vips.contains(&vip)) && service.ports.iter().any(has_port)
 }
 
-/// Whether a service may send any of the published ports of `old` to the same ports of its backends.
+/// Whether `service` may still map any of the published ports of the listener `old` to the same backend ports.
 fn has_published(service: &config::Service, old: &ListenerConfig) -> bool {
     let mut targets = service.backends.iter().map(|backend| &backend.place);
     let has_fixed_port = targets.any(|target| matches!(target, BackendTarget::Address(_, Some(_))));
@@ -130,8 +130,8 @@ pub(super) fn publish(tables: &mut Tables, model: &Model) -> bool {
     is_new
 }
 
-/// The first published port of a listener, for both IP versions. A client may arrive through
-/// another host or the proxy, with a version that this host has no address of.
+/// The first published port of a listener, once per IP version. Both are needed even if this host has an address in only one, because a
+/// client may arrive through another host or the proxy.
 fn first_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> + use<> {
     let protocol = listener.protocol;
     let published = listener.published.and_then(|value| Some((slot(value), value.port?)));

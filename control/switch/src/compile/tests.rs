@@ -29,7 +29,7 @@ enum Attachment {
     Trunk(bool, BTreeSet<u16>, Option<u16>),
 }
 
-/// Isolated, anti-spoofing, MTU, ageing.
+/// Network options: whether it is isolated, whether anti-spoofing is on, its MTU and its MAC ageing time.
 type Options = (bool, bool, u16, u8);
 
 /// Five networks, the network of each of nine endpoints, and an optional rotation of fixed MAC
@@ -242,7 +242,7 @@ fn overlay_endpoints_have_a_default_storm_limit() {
     assert_eq!(["a", "b", "c"].map(burst), [Some(5_000), Some(67), None]);
 }
 
-/// A trunk with all of the parent's VLANs has the same role as the parent.
+/// The expected table rows. A trunk endpoint that carries all of its parent's VLANs has the same port role as the parent.
 const PARENT_ROWS: &str = "\
 segment 1: ageing 300, members [PortId(0), PortId(5)]
   gateway None, host stack None

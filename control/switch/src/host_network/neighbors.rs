@@ -44,7 +44,7 @@ impl HostNetwork {
                 additions.extend(new_entries);
             }
         }
-        // A new host port gets the entries of its network's existing endpoints and services.
+        // Give a network's new TAP to the host the neighbour entries of the existing endpoints and services.
         for change in changes.iter().filter(|_| !old.networks.is_empty()) {
             if let Change::EndpointAdded(port) = change
                 && let Some(network) =

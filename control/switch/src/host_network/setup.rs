@@ -9,8 +9,7 @@ use model::Model;
 use crate::compile::dnat_target;
 use crate::host_routes::HostRoutes;
 
-/// The setup, without the parts that depend on local programs and on AF_XDP; `None` if the model
-/// needs none.
+/// Builds the host setup, except for the parts that depend on local programs' sockets and on AF_XDP; `None` if none is needed.
 pub(super) fn of(
     model: &Model,
     settings: &Outside,

@@ -20,7 +20,7 @@ pub(super) struct Bridges {
 struct Bridge {
     mac: MacAddr,
     mtu: Mtu,
-    /// The name of the host port's TAP.
+    /// The name of heddle's TAP that is a port of the bridge.
     port: Option<String>,
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn bridge_name_conflicts(
     desired.networks().filter_map(conflict).collect()
 }
 
-/// The `ifalias` that marks this instance's bridges. Its space keeps it distinct from the aliases of endpoints' devices.
+/// The `ifalias` that marks this instance's bridges. It contains a space, so it cannot equal the alias of an endpoint's device.
 fn alias(instance: &str) -> String {
     format!("{instance} bridge")
 }

@@ -20,8 +20,8 @@ pub(super) struct Filters<T> {
 }
 
 impl<T: PartialEq> Filters<T> {
-    /// Removes the filters of parents that are not in `desired`, and attaches those that have
-    /// changed. `attach` gets the handle, and `consequence` is logged if it fails.
+    /// Removes the tc filters of parent devices that are not in `desired`, and attaches those whose settings have changed. `attach` is
+    /// called with the tc handle; if it fails, `consequence` is logged.
     pub(super) fn apply(
         &mut self,
         desired: BTreeMap<String, T>,

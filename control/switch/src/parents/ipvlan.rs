@@ -13,7 +13,7 @@ use pipelines::tables::trunk::Tagging;
 
 use super::filters::Filters;
 
-/// A parent, with only its index and MAC address set, and the endpoints behind it.
+/// A parent device, of which only the ifindex and MAC address are set, and the addresses of the endpoints behind it.
 pub(super) type Translation = (Link, Vec<Station>);
 
 pub(super) fn update(filters: &mut Filters<Translation>, model: &Model) {

@@ -28,7 +28,8 @@ impl Bindings {
         sockets.retain(|_, other| other.meter.is_open() || other.meter.read().quarantined > 0);
         let socket = Socket { parameters: socket.parameters(), meter: Arc::clone(socket.meter()) };
         let previous = sockets.insert((netns, queue), socket);
-        // A previous socket that is still open belongs to a deleted namespace whose identity the kernel has reused.
+        // If the previous socket is still open, it is on another device: its namespace was deleted and the kernel reused the namespace's
+        // ID.
         previous.filter(|old| !old.meter.is_open()).map(|old| old.parameters).unwrap_or_default()
     }
 

@@ -99,8 +99,8 @@ pub(super) fn change(netns: &Netns, config: &DeviceConfig) -> Result<(), DeviceE
     })?
 }
 
-/// Waits until the kernel has acted on a device's carrier. Until then it drops the container's
-/// packets, and a lost ARP request is repeated only after a second.
+/// Waits until the device is operationally up (`IFF_RUNNING`). Until then the kernel drops the container's packets, and a lost ARP request
+/// is repeated only after a second.
 pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let (mut netlink, deadline) = (connect(netns)?, Instant::now() + CARRIER_TIMEOUT);
     let is_pending = |link: Link| link.up && !link.running;

@@ -72,8 +72,8 @@ impl DeviceKind for EngineDevice {
 }
 
 impl EngineDevice {
-    /// Returns when the device is gone. The kernel acknowledges a deletion only after `rcu_barrier`
-    /// (`netdev_run_todo` in Linux's `net/core/dev.c`), about 20 ms later, so a thread waits for that.
+    /// Deletes the device, and returns as soon as it is gone. The kernel acknowledges a deletion only about 20 ms later, after
+    /// `rcu_barrier` (`netdev_run_todo` in Linux's `net/core/dev.c`), so a separate thread waits for the acknowledgement.
     pub(super) fn remove(&self) -> Result<(), DeviceError> {
         let Some((netns, link)) = self.find()? else { return Ok(()) };
         let (mut netlink, mut deleter) = (connect(&netns)?, connect(&netns)?);
@@ -131,7 +131,7 @@ impl EngineDevice {
         Ok(Device::Driven { link: near, netns: identity, drive, adopted })
     }
 
-    /// Searches the container's namespace, then heddle's. The device is deleted with its container.
+    /// Looks for the device in the container's namespace, then in heddle's. It is absent if it was deleted with its container.
     fn find(&self) -> Result<Option<(Netns, Link)>, DeviceError> {
         for result in self.moved_to.iter().map(Netns::open).chain([Netns::current()]) {
             let netns = match result {

@@ -56,7 +56,7 @@ impl Budget {
         Some(self.record(queues.get(), u32::try_from(depth).ok()?))
     }
 
-    /// Accounts for frames that queues already hold.
+    /// Charges the budget for frames that existing queues already hold, `depth` for each queue.
     pub(super) fn record(&self, queues: u32, depth: u32) -> Grant {
         let queues = queues as usize;
         self.totals.frames.fetch_add(queues * depth as usize, Relaxed);

@@ -39,7 +39,7 @@ pub(super) struct Tunnels {
     pub(super) other_address: Option<IpAddr>,
     /// The UDP port of VXLAN.
     pub(super) port: u16,
-    /// Whether ESP arrives too, on IP or in UDP.
+    /// Whether the tunnels also carry ESP, directly over IP or encapsulated in UDP.
     pub(super) has_esp: bool,
     /// heddle's VNIs. Other VNIs may belong to the kernel's VXLAN devices.
     pub(super) vnis: BTreeSet<Vni>,
@@ -62,8 +62,8 @@ impl Tunnels {
         SocketAddr::new(self.address, self.port)
     }
 
-    /// Reports a local address that is not usable. Binding a socket tests that, since it also fails
-    /// during duplicate address detection.
+    /// Returns an error if the local tunnel address is not usable. It tests by binding a socket, which also fails during duplicate address
+    /// detection.
     pub(super) fn missing(&self) -> Option<MissingAddress> {
         if self.address.is_unspecified() {
             return Some(MissingAddress::Unconfigured);

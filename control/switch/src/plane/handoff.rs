@@ -165,7 +165,7 @@ impl Plane {
 }
 
 impl PortHandoff {
-    /// `None` for a port that is closed or has no kernel device.
+    /// Describes an open port for the new process; `None` if the port is closed or has no kernel device.
     fn of(port: &Port, queues: Vec<Queue<FdIndex>>) -> Option<Self> {
         let (link, has_esp, backend) = match &port.device {
             Device::Tap { .. } => (None, false, "tap".to_owned()),

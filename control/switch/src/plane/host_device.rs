@@ -87,7 +87,7 @@ impl HostDevice {
         }
     }
 
-    /// `None` for the host's namespace.
+    /// The path of the device's network namespace; `None` for the host's.
     fn netns_path(&self) -> Option<&PathBuf> {
         if let Self::Existing { netns, .. } = self { netns.as_ref() } else { None }
     }

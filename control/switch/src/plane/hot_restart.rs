@@ -26,7 +26,7 @@ impl Plane {
     pub fn rest(&self) -> Result<(), WorkerError> {
         let ledger = &self.resources.ledger;
         self.workers.drain()?;
-        // The host stack may still reply to the last packets that it received.
+        // Drain the workers again after this, since the host stack may still reply to the last packets that it received.
         self.host.rest(ledger);
         self.workers.drain()?;
         self.workers().iter().try_for_each(|worker| worker.leave(ledger))
@@ -38,7 +38,7 @@ impl Plane {
     // a core behind them.
     pub fn urgently<R>(&self, work: impl FnOnce() -> R) -> Result<R, WorkerError> {
         let previous = Scheduling::FIRST.begin();
-        // Raise the host stack first: workers at this priority may never yield their cores.
+        // Raise the host stack's priority first: workers at real-time priority may never yield their cores to it.
         let previous_host = self.host.schedule(Scheduling::URGENT);
         let result = self.workers.schedule(repeat(Scheduling::URGENT)).and_then(|policies| {
             let result = work();

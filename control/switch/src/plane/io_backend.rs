@@ -48,7 +48,7 @@ pub(super) struct OpenRequest<'a> {
     pub netns: &'a Netns,
     pub link: &'a Link,
     pub port: PortId,
-    /// Each worker gets one queue.
+    /// The worker threads, each of which gets one queue of the device.
     pub workers: &'a [Handle<Switch>],
     pub frame_match: FrameMatch<'a>,
     /// Whether heddle created the device.
@@ -153,7 +153,7 @@ fn choose(
     Ok((if uses_xdp { BackendKind::Xdp } else { BackendKind::Sockets }, why))
 }
 
-/// UDP sockets are not bound to the device, since the kernel routes their packets. ESP sockets that
+/// Opens packet or UDP sockets for a port. UDP sockets are not bound to the device, since the kernel routes their packets. ESP sockets that
 /// cannot be opened are retried later.
 fn open_sockets(
     request: &OpenRequest<'_>,
@@ -224,8 +224,8 @@ fn packet_frames(request: &OpenRequest<'_>) -> Frames {
     if matches!(request.frame_match, FrameMatch::All(_)) { Frames::All } else { Frames::ForOthers }
 }
 
-/// The socket filter that keeps offloaded packets from workers. Only a veth that heddle created
-/// causes the programs to be loaded.
+/// The BPF socket filter that keeps offloaded packets from also reaching the workers. The offload programs are loaded on demand only for a
+/// veth that heddle created.
 fn offload_filter<'a>(request: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
     let programs = request.resources.offload();
     match request.frame_match {

@@ -22,7 +22,7 @@ pub(crate) struct MacTable {
     pub(super) table: Arc<fdb::Table>,
     sweeper: Sweeper,
     ports_to_flush: RefCell<BTreeSet<PortId>>,
-    /// Whether the last ageing pass found the table empty. If so, any entry was learned on a port that still exists.
+    /// Whether the last ageing pass found the table empty. If so, all entries are newer, and none belongs to a removed port.
     is_empty: bool,
 }
 
@@ -60,7 +60,7 @@ impl MacTable {
             // Convert only a few pages to huge pages per call, to keep the call short.
             self.table.collapse(4);
         }
-        // The old process's workers also read the table, and cannot be waited for.
+        // Skip the sweep during a hot restart: the old process's workers also read the table, and this one cannot wait for them.
         if entries == 0 || is_taking_over {
             return Ok(());
         }

@@ -34,7 +34,7 @@ impl Ports {
     }
 }
 
-/// A mirrored port cannot be a mirror target: copies could loop.
+/// The port to which an endpoint's packets are mirrored. A port that is itself mirrored is refused, since copies could loop.
 fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget> {
     let mirror = endpoint.spec.mirror.clone()?;
     let destination = model.endpoints.get(&mirror.port)?;

@@ -106,7 +106,7 @@ use workers::Workers;
 /// A port's counters, by worker.
 pub type CountersByWorker = Vec<Arc<PortCounters>>;
 
-/// Packet memory, workers and tables.
+/// The control thread's handle on the data plane: packet memory, worker threads and forwarding tables.
 pub struct Plane {
     workers: Workers,
     pub(crate) host: Host,
@@ -117,7 +117,7 @@ pub struct Plane {
     pub(crate) mac_table: MacTable,
     pub(crate) conntrack: Connections,
     resources: PortResources,
-    /// Present once the offload programs are loaded.
+    /// The flow offload state; `None` until the tc programs are loaded.
     offload: Option<FlowOffload>,
     has_big_tcp: bool,
     started: Instant,

@@ -83,7 +83,7 @@ impl OffloadPrograms {
         format!("heddle-{:08x}", fnv1a(self.owner.bytes()) >> 32)
     }
 
-    /// The handle of the tc filters on the host's devices, which another heddle may share.
+    /// The tc handle of this instance's filters on host devices, which another heddle instance may also use.
     pub(super) fn handle(&self) -> u32 {
         u32::try_from(fnv1a(self.owner.bytes()) >> 32).unwrap_or_default() | 1
     }
@@ -105,7 +105,7 @@ impl OffloadPrograms {
         {
             tracing::warn!(%error, "cannot remove the offloaded flows");
         }
-        // Removing the directory fails if it has other pins.
+        // The error is ignored: the directory stays if it holds other BPF pins.
         let _ = std::fs::remove_dir(pin_directory(&self.owner));
     }
 }

@@ -189,14 +189,13 @@ impl Port {
         }
     }
 
-    /// Whether AF_XDP serves the port, so that heddle writes whole Ethernet frames: the kernel neither
-    /// resolves next hops nor completes checksums.
+    /// Whether the port uses AF_XDP, so that heddle must resolve next hops, write Ethernet headers and complete checksums itself.
     pub fn is_raw(&self) -> bool {
         self.backend().is_some_and(IoBackend::is_xdp)
     }
 
-    /// Whether an underlay has yet to switch between UDP sockets and AF_XDP after a change of
-    /// published ports or routes. A switch that has failed does not count.
+    /// Whether the underlay has a pending switch between UDP sockets and AF_XDP, after a change of published ports or routes. False once
+    /// the switch has failed.
     pub fn is_behind(&self) -> bool {
         underlay::needs_switch(self)
     }
@@ -243,7 +242,7 @@ impl Port {
         self.xdp_unreachable_peer.is_some()
     }
 
-    /// Whether the port must be reconciled more than once a second: it is closed, uses AF_XDP, or has a foreign device.
+    /// Whether the port must be reconciled more than once a second: it is closed, uses AF_XDP, or is a parent or an existing device.
     pub(crate) fn needs_polling(&self) -> bool {
         match (&self.device, &self.spec) {
             (Device::Tap { .. } | Device::Memory(_), _) => false,

@@ -56,7 +56,7 @@ pub(super) trait DeviceKind {
         None
     }
 
-    /// The namespace of those sockets.
+    /// The network namespace in which heddle opens the device's sockets.
     fn socket_netns(&self, resources: &PortResources) -> Result<Netns, PortResourcesError> {
         Ok(Netns::open(resources.netns()?.path())?)
     }
@@ -136,7 +136,7 @@ impl fmt::Debug for PortSpec {
 struct MemoryDevice;
 
 impl DeviceKind for MemoryDevice {
-    /// There is one queue: the other workers hand the port's packets to its owner.
+    /// Creates the port's single queue on one worker. The other workers hand the port's packets to that worker.
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let (id, workers) = (queues.port_id(), queues.worker_count());
         let owner = WorkerId(u8::try_from(id.index() % workers.max(1)).unwrap_or(0));

@@ -21,7 +21,7 @@ use super::{Plane, carrier};
 #[derive(Default)]
 pub struct Ports {
     pub(super) ports: BTreeMap<PortId, Port>,
-    /// Devices without a port that could not be removed yet.
+    /// Leftover devices that belong to no port and whose removal has to be retried.
     orphans: Vec<DeviceLocation>,
     pub(crate) reserved: PortReservations,
     /// The published ports that AF_XDP redirects, if the underlay uses it. A change takes effect
@@ -157,8 +157,8 @@ impl Ports {
     /// must no longer refer to the port.
     pub fn detach(&mut self, plane: &Plane, port: PortId) -> Result<(), WorkerError> {
         let Some(mut port) = self.ports.remove(&port) else { return Ok(()) };
-        // The last close of a packet socket waits for an RCU grace period, about 10 ms. Engines wait
-        // for this function, so a thread closes duplicates of their devices' sockets.
+        // The last close of a packet socket waits about 10 ms for an RCU grace period, and the container engine waits for this function. So
+        // duplicate the sockets, and close the duplicates on a separate thread.
         let sockets = match (&port.spec, port.backend()) {
             (PortSpec::Engine(_), Some(IoBackend::Packet(_))) => plane.workers.sockets(port.id()),
             _ => Vec::new(),
@@ -170,7 +170,7 @@ impl Ports {
             tracing::warn!(port = port.name(), %error, "cannot remove the device");
         }
         if !sockets.is_empty() {
-            // Without a thread, they are closed here.
+            // If the thread cannot be spawned, the sockets are closed here.
             _ = std::thread::Builder::new().spawn(move || drop(sockets));
         }
         if let Some(location) = port.spec.location() {

@@ -104,7 +104,7 @@ impl PortResources {
         get_or_try_init(&self.netns, || {
             let netns = match Netns::open(self.offload.owner()) {
                 Err(error) if error.is_not_found() => Netns::create(self.offload.owner())?,
-                // The bind mount disappeared with a previous process's mount namespace.
+                // The path is no longer a namespace: its bind mount disappeared with a previous process's mount namespace.
                 Err(netns::Error::NotNamespace(_)) => {
                     Netns::remove(self.offload.owner())?;
                     Netns::create(self.offload.owner())?
@@ -112,14 +112,14 @@ impl PortResources {
                 netns => netns?,
             };
             match netns.run(disable_ipv6)? {
-                // A kernel without IPv6.
+                // The sysctl is missing in a kernel without IPv6, which is not an error.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(netns),
                 result => result.map(|()| netns).map_err(PortResourcesError::Sysctl),
             }
         })
     }
 
-    /// An rtnetlink socket in the private namespace. It is kept, because opening one takes a thread.
+    /// An rtnetlink socket in the private namespace. It is cached, because opening one requires spawning a thread.
     pub(super) fn netlink(&self) -> Result<RefMut<'_, Netlink>, PortResourcesError> {
         let open = || Ok(RefCell::new(self.netns()?.run(Netlink::open)??));
         Ok(get_or_try_init(&self.netlink, open)?.borrow_mut())

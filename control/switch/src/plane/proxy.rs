@@ -45,7 +45,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Proxy {
     runtime: Handle,
     client_permits: Arc<Semaphore>,
-    /// Started for the first port range that is redirected to one socket.
+    /// Looks up clients' original destination ports in conntrack. Started when the first port range is redirected to one socket.
     original_ports: Option<OriginalPorts>,
     /// Dropping this sender stops the thread.
     _stop: oneshot::Sender<()>,
@@ -56,7 +56,7 @@ pub(super) struct Proxy {
 pub(super) struct ProxiedSocket {
     task: AbortHandle,
     targets: watch::Sender<Vec<SocketAddr>>,
-    /// Disconnects once the socket has been closed.
+    /// A channel that disconnects once the socket has been closed.
     closed: blocking::Receiver<()>,
 }
 
@@ -100,7 +100,7 @@ impl Proxy {
         let setup_result =
             if protocol == protocol::TCP { Ok(()) } else { datagram::enable_packet_info(&socket) };
         let task = self.runtime.spawn(async move {
-            // Dropped last, after the socket.
+            // Declared first so that it is dropped after the socket, and then signals that the socket is closed.
             let _open_guard = open_guard;
             let relay_result = match protocol {
                 protocol::TCP => relay_tcp_clients(socket, &backends, client_permits).await,
@@ -292,7 +292,7 @@ mod tests {
         let backend = net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let socket = net::UdpSocket::bind("[::]:0").unwrap();
         socket.set_nonblocking(true).unwrap();
-        // Not the address that the kernel would reply from.
+        // Send to an address other than the kernel's default source address, to check that replies come from it.
         let address = SocketAddr::from(([127, 0, 0, 67], socket.local_addr().unwrap().port()));
         let to = backend.local_addr().unwrap();
         let _served = served(protocol::UDP, socket, to);

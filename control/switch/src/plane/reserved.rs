@@ -24,17 +24,17 @@ use super::proxy::{ProxiedSocket, Proxy};
 /// A transport protocol and port number.
 pub(crate) type PublishedPort = (u8, u16);
 
-/// A longer range gets a socket only at its first port, so that its cost does not grow with its length.
+/// A published range longer than this gets a socket only at its first port, so that its cost does not grow with its length.
 const MAX_RESERVED_RANGE: usize = 128;
 const BACKLOG: i32 = 1024;
 /// Interval at which the host's sockets are listed while a program has a published port.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The sockets held at published ports, and those of local programs there.
+/// The sockets that heddle binds to reserve published ports, and the conflicting sockets of local programs.
 #[derive(Debug, Default)]
 pub(crate) struct PortReservations {
     forwards: Vec<Forward>,
-    /// The ports that Docker's swarm publishes too: a socket there is no conflict.
+    /// The ports that Docker's swarm also publishes. Another program's socket on one of them is not a conflict.
     pub(crate) shared_with_swarm: BTreeSet<PublishedPort>,
     held: BTreeMap<Reservation, ReservedSocket>,
     /// The sockets that could not be bound.
@@ -75,7 +75,7 @@ struct ProxyConfig {
 #[derive(Debug)]
 struct ReservedSocket {
     config: ProxyConfig,
-    /// Whether the socket still has the filter that drops everything.
+    /// Whether the socket still has its initial drop-all BPF filter, and so accepts no clients.
     is_filtered: bool,
     socket: Arc<OwnedFd>,
     served: ProxiedSocket,
@@ -133,8 +133,8 @@ impl PortReservations {
         }
     }
 
-    /// Starts accepting clients on the new sockets. Install the DNAT rules first: for a proxied
-    /// client, backends see the host's address.
+    /// Starts accepting clients on the new sockets. Install the DNAT rules first, or the proxy would take their clients and backends would
+    /// see the host's address instead of the client's.
     pub(super) fn open(&mut self) {
         for held in self.held.values_mut().filter(|held| held.is_filtered) {
             held.is_filtered = false;
@@ -167,7 +167,7 @@ impl PortReservations {
         self.conflicts.iter().find(is_owner).map(|conflict| &*conflict.program)
     }
 
-    /// The ports that heddle holds at every address.
+    /// The published ports that heddle has bound on the wildcard address.
     pub(crate) fn wildcard_ports(&self) -> impl Iterator<Item = PublishedPort> {
         let held = self.held.iter().map(|(reservation, held)| (reservation, &held.config));
         held.filter(|(reservation, config)| reservation.is_dual_stack && config.range.is_none())
@@ -199,7 +199,7 @@ impl PortReservations {
         self.forwards.iter().map(|forward| &forward.publication)
     }
 
-    /// Returns whether any socket was bound.
+    /// Tries to bind the sockets that are still missing. Returns whether any was bound.
     fn bind_missing(&mut self) -> bool {
         let missing_count = self.missing.len();
         for (reservation, config) in std::mem::take(&mut self.missing) {
@@ -288,7 +288,7 @@ impl Reservation {
         if self.address.is_ipv6() {
             set_ipv6_v6only(&socket, !self.is_dual_stack)?;
         }
-        // The address may be assigned to the host later.
+        // Use `IP_FREEBIND`, because the address may be assigned to the host only later.
         set_ip_freebind(&socket, true)?;
         sockopt::deafen(&socket)?;
         // Connections in TIME-WAIT must not keep the port.

@@ -48,7 +48,7 @@ pub(super) struct InheritedPort {
 }
 
 impl InheritedPort {
-    /// Why the old process did not use a faster XDP mode on the device at this position.
+    /// Why the old process did not use a faster XDP mode on the port's device number `device`.
     pub(super) fn refusal(&self, device: usize) -> String {
         const UNKNOWN_REASON: &str = "kept from before the upgrade; a restart chooses again";
         let reason = self.handoff.refusals.get(device).cloned().flatten();
@@ -85,8 +85,7 @@ impl InheritedPort {
 }
 
 impl InheritedState {
-    /// Takes the ports' queues, and replaces the new tables by the old ones where this version can
-    /// read them.
+    /// Takes the old process's port queues, and replaces this process's MAC and conntrack tables by the old ones if they are compatible.
     pub(super) fn new(
         handoff: PlaneHandoff,
         files: &mut FdList,

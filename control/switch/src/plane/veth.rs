@@ -94,9 +94,8 @@ const LINK_KIND: &str = "veth";
 /// Bytes of a VLAN tag (IEEE 802.1Q-2018, 9.3).
 const VLAN_TAG_BYTES: u16 = 4;
 
-/// The transmit features that the far end keeps, because a packet socket's virtio-net header can
-/// describe them. The container's kernel does all other work in software, such as SCTP checksums
-/// and tunnel segmentation.
+/// The transmit offloads that stay enabled at the container's end, because a packet socket's virtio-net header can describe them. The
+/// container's kernel does all other work in software, such as SCTP checksums and tunnel segmentation.
 const ALLOWED_FEATURES: [&str; 13] = [
     "tx-checksum-ip-generic",
     "tx-checksum-ipv4",
@@ -199,9 +198,9 @@ fn private_netlink(resources: &PortResources) -> Result<RefMut<'_, Netlink>, Dev
     Ok(resources.netlink().map_err(IoBackendError::from)?)
 }
 
-/// Sets the container's end of the veth up and adds its routes. For a new pair, heddle's end is set down
-/// first and raised later: the end that comes up last passes packets at once, the other only after the
-/// kernel's linkwatch has run. The container can wait for its own end, but cannot see heddle's.
+/// Brings up the container's end of the veth and adds its routes. For a new pair, heddle's end is set down first and raised later, because
+/// only the end that comes up last passes packets at once; the other waits for the kernel's linkwatch. The container can wait for its own
+/// end, but cannot see the state of heddle's.
 fn set_up(
     container: &mut Netlink,
     private: &mut Netlink,

@@ -18,8 +18,7 @@ use super::{CountersByWorker, Plane, sum};
 
 pub(super) type VirtualPorts = BTreeMap<PortId, CountersByWorker>;
 
-/// Gives each port one more set of counters, for its offloaded packets, and keeps `offloaded` in
-/// step with the ports.
+/// Gives each virtual port an extra set of counters for its offloaded packets, and keeps the map `offloaded` in sync with the ports.
 pub(super) fn share_counters(
     ports: &mut VirtualPorts,
     offloaded: &mut BTreeMap<PortId, Arc<PortCounters>>,

@@ -74,7 +74,7 @@ impl Workers {
         self.handles.iter().try_for_each(|worker| worker.detach(port))
     }
 
-    /// Duplicates of the descriptors of a port's queues, as far as they can be made.
+    /// Duplicates the descriptors of a port's queues, skipping those that cannot be duplicated.
     pub(super) fn sockets(&self, port: PortId) -> Vec<OwnedFd> {
         let duplicate =
             |worker: &Handle<Switch>| worker.ask(move |worker| worker.engine().descriptors(port));

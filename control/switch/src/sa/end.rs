@@ -26,8 +26,8 @@ impl SaEnd {
         }
     }
 
-    /// Returns the SA's sequence state for the one process that takes over its key, and stops
-    /// encrypting with it. No worker may be using the SA.
+    /// Exports the SA's sequence state and stops encrypting with it, so that exactly one other process can continue with its key. No worker
+    /// may be using the SA.
     pub fn give_away(&self) -> Vec<u64> {
         match self {
             Self::Inbound(end) => end.progress(),

@@ -129,7 +129,7 @@ fn outbound_sa(sa: &StaticSa, first_iv: u64) -> Option<Outbound> {
     let state = Outbound::new(sa.spec.spi, sa.key()?, first_iv);
     let state = if sa.spec.esn { state } else { state.short() };
     let state = if sa.spec.tunnel { state.in_tunnel() } else { state };
-    // Other implementations expect the port of IKE at both ends (RFC 3948, 2.1).
+    // Other ESP implementations expect the IKE port, 4500, as both source and destination port (RFC 3948, 2.1).
     let ports = UdpEncap { source_port: UDP_PORT, destination_port: UDP_PORT };
     Some(if sa.in_udp { state.in_udp(ports) } else { state })
 }

@@ -101,7 +101,7 @@ fn secret(sa: &Sa, last: u64) -> Secret<'_> {
     Secret { spi: *spi, cipher: *cipher, bytes: material.bytes(), extended: true, last }
 }
 
-/// Never `None` in practice: key material has the length that its cipher needs.
+/// Expands an SA's key material into an AEAD key. Never `None` in practice: the material has the length that its cipher needs.
 fn key(sa: &Sa) -> Option<Key> {
     Key::new(sa.cipher, sa.material.key(), sa.material.salt()).ok()
 }

@@ -69,7 +69,7 @@ pub struct Quote {
     pub destination: IpAddr,
     /// Its original length in bytes, including the IP header.
     pub length: usize,
-    /// Its transport header.
+    /// The quoted packet's transport header.
     pub quoted: Quoted,
 }
 
@@ -158,13 +158,13 @@ fn error_message(too_big: bool, code: u8, mtu: u32, quote: Quote) -> Message {
 fn quote_v4(bytes: &[u8]) -> Option<Quote> {
     let (ip, _) = ipv4::Header::ref_from_prefix(bytes).ok()?;
     let body = bytes.get(ip.length()?..)?;
-    // A quoted fragment is ignored, since heddle sends none.
+    // An error that quotes a fragment is ignored, since heddle sends no fragments.
     let quoted = (!ip.is_fragment()).then(|| parse_transport(ip.protocol, body))??;
     let (source, destination) = (ip.source().into(), ip.destination().into());
     Some(Quote { source, destination, length: ip.total_length.get().into(), quoted })
 }
 
-/// A quoted IPv6 packet. heddle sends no extension headers.
+/// Parses the IPv6 packet that an ICMPv6 error quotes. Extension headers are not handled, since heddle sends none.
 fn quote_v6(bytes: &[u8]) -> Option<Quote> {
     let (ip, body) = ipv6::Header::ref_from_prefix(bytes).ok()?;
     let quoted = ip.is_version_6().then(|| parse_transport(ip.next_header, body))??;

@@ -133,7 +133,7 @@ fn truncated_corrupt_and_unrelated_errors_are_ignored() {
     let mut corrupt = too_big_v4(1400);
     corrupt[27] ^= 1;
     assert_eq!(Message::of_v4(&corrupt), Err(Ignored::Checksum));
-    // A quoted fragment, and quoted TCP.
+    // Errors that quote a fragment or a TCP segment are ignored.
     for (offset, value) in [(28 + 6, 0x20), (28 + 9, 6)] {
         let mut message = too_big_v4(1400);
         message[offset] = value;

@@ -74,7 +74,7 @@ impl Netlink {
         // `NoWhere` matches any scope.
         (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
         let request = RouteNetlinkMessage::DelRoute(route);
-        // A namespace without IPv6 has no such route.
+        // These errors mean that the route does not exist, for example because IPv6 is disabled.
         let absent = [Errno::SRCH, Errno::OPNOTSUPP, Errno::AFNOSUPPORT];
         self.remove_if_present("remove the default route through", index, request, &absent)
     }
@@ -135,8 +135,8 @@ fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage 
     message
 }
 
-/// The device's own address in a message. IPv4 has it in `IFA_LOCAL`, and in `IFA_ADDRESS` the
-/// peer of a point-to-point link; IPv6 gives only `IFA_ADDRESS` unless there is a peer.
+/// Parses the device index and the local address. With IPv4 that is `IFA_LOCAL`, and `IFA_ADDRESS` is the peer of a point-to-point link;
+/// IPv6 gives only `IFA_ADDRESS` unless there is a peer.
 fn parse(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
     let mut local = None;

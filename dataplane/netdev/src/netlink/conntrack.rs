@@ -12,7 +12,7 @@ use super::netfilter::{
 };
 use super::{Context, Error, Netlink, ignore_errnos};
 
-/// `NFNL_SUBSYS_CTNETLINK` in the upper byte.
+/// Conntrack message types: the subsystem (`NFNL_SUBSYS_CTNETLINK`) in the upper byte, and the operation in the lower.
 const CT_NEW: u16 = 1 << 8;
 const CT_GET: u16 = 1 << 8 | 1;
 const CT_DELETE: u16 = 1 << 8 | 2;
@@ -107,7 +107,7 @@ impl Conntrack {
     }
 }
 
-/// The request that deletes a listed entry. Its ID protects a newer connection with the same tuple.
+/// Builds the request that deletes a dumped entry. It includes the entry's ID, so a newer connection with the same tuple is not deleted.
 fn delete_request(entry: &Message) -> Message {
     let attributes = Attributes(&entry.attributes);
     let tuple = nested(CTA_TUPLE_ORIG, &[attributes.nested(CTA_TUPLE_ORIG).0.to_vec()]);

@@ -20,7 +20,7 @@ pub struct HostRoute {
     pub prefix: Prefix,
     /// The index of its device, if it has exactly one.
     pub device: Option<u32>,
-    /// Whether it names a next hop.
+    /// Whether the route has a gateway.
     pub has_gateway: bool,
     /// Whether the destination is an address of this host.
     pub is_local: bool,
@@ -83,7 +83,7 @@ impl Netlink {
     /// Removes a route that [`Netlink::add_route_from`] added, if it exists.
     pub fn remove_route(&mut self, destination: Prefix, index: u32) -> Result<(), Error> {
         let mut route = route(destination, None, index);
-        // Matches any scope.
+        // In a delete request, the scope `NoWhere` matches a route of any scope.
         route.header.scope = RouteScope::NoWhere;
         let request = RouteNetlinkMessage::DelRoute(route);
         self.remove_if_present("remove a route through", index, request, &[Errno::SRCH])

@@ -86,7 +86,7 @@ impl Netlink {
 
     /// The namespace's macvlan devices in bridge mode.
     pub fn bridged_macvlans(&mut self) -> Result<Vec<Link>, Error> {
-        // The kernel leaves out other kinds, unless the macvlan module is not loaded.
+        // The kernel filters the dump by link kind, but only if the macvlan module is loaded.
         let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan)]);
         let links = self.list("macvlan devices", vec![kind])?;
         Ok(links.filter(is_bridged_macvlan).map(parse).collect())

@@ -106,7 +106,7 @@ impl Error {
     }
 }
 
-/// Treats these errnos as success, where they mean that there was nothing to do.
+/// Converts a failure with one of `errnos` into success, for errors that mean there was nothing to do.
 fn ignore_errnos(errnos: &[Errno], result: Result<(), Error>) -> Result<(), Error> {
     result.or_else(
         |error| if errnos.iter().any(|errno| error.is(*errno)) { Ok(()) } else { Err(error) },
@@ -155,7 +155,7 @@ impl Netlink {
         Ok(Self { socket, buffer: vec![0; RECEIVE_BYTES], sequence: 0 })
     }
 
-    /// Sends a request that changes something, and waits for its acknowledgement.
+    /// Sends a request that modifies kernel state, and waits for its acknowledgement.
     fn change(
         &mut self,
         context: Context<'_>,

@@ -16,7 +16,7 @@ pub use crate::released::netlink::monitor::*;
 /// `RTMGRP_IPV6_IFADDR`, `linux/rtnetlink.h`).
 const LINK_GROUPS: u32 = 1 | 0x10 | 0x100;
 
-/// Datagrams that one call reads at most, so that it returns when events outpace it.
+/// The maximum number of datagrams read per call, so that the call returns even if events arrive faster than they are read.
 const MAX_DATAGRAMS: usize = 4096;
 
 /// A subscription to the link events of the namespace in which it was opened.
@@ -87,7 +87,7 @@ impl Netlink {
                 Ok((_, length)) if length <= self.buffer.len() => read(&self.buffer[..length]),
                 Err(Errno::AGAIN) => break,
                 Err(Errno::INTR) => {}
-                // Usually ENOBUFS. The next call reads the remaining events.
+                // Events were lost, usually to a buffer overflow (ENOBUFS). The next call reads the remaining ones.
                 _ => return false,
             }
         }

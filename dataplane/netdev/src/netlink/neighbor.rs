@@ -21,7 +21,7 @@ pub use crate::released::netlink::neighbor::*;
 /// that a killed process left behind.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
 
-/// How often a change is tried when the entry appears or expires between the lookup and the change.
+/// The maximum number of attempts to update a neighbour entry, which may appear or expire between the lookup and the update.
 const MAX_ATTEMPTS: u32 = 3;
 
 /// An entry of the neighbour table.
@@ -47,9 +47,9 @@ pub enum Resolution {
 /// Who keeps a neighbour entry up to date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Maintainer {
-    /// Nothing: the entry expires when the kernel sends nothing to the neighbour.
+    /// No one refreshes the entry: it expires when the kernel sends no traffic to the neighbour.
     Nobody,
-    /// The kernel, at the request of [`Netlink::keep_neighbor`].
+    /// The kernel refreshes the entry, because heddle requested that with [`Netlink::keep_neighbor`].
     Ours,
     /// Another program: the entry is permanent, learned by a routing daemon, or managed for that
     /// program.
@@ -265,7 +265,7 @@ mod tests {
             }
             assert_eq!(nl.forget_unresolved_neighbors(index + 1).unwrap(), 0);
             assert_eq!(nl.forget_unresolved_neighbors(index).unwrap(), 2);
-            // The kernel may add an unresolved entry for the sender's own, newly added address when it sends the sender an ICMP error.
+            // Retry, because an ICMP error to this host's own, newly added address may create another unresolved entry.
             let mut flush_counts = (0..3).map(|_| nl.forget_unresolved_neighbors(index).unwrap());
             assert!(flush_counts.any(|count| count == 0));
         });

@@ -13,7 +13,7 @@ use super::{Error, Netlink};
 
 const NLA_F_NESTED: u16 = 1 << 15;
 
-/// `NFPROTO_*`.
+/// Netfilter's protocol families (`NFPROTO_*`).
 pub(super) const ANY_FAMILY: u8 = 0;
 pub(super) const INET: u8 = 1;
 const IPV4: u8 = 2;

@@ -119,7 +119,7 @@ mod tests {
             let is_decoded = response.is_ok();
             prop_assert!(!is_decoded || length >= 24);
             if let Ok(NetlinkPayload::InnerMessage(object)) = response.map(|response| response.payload) {
-                // A next hop needs the attribute of its device.
+                // A message that is too short for a device attribute (`NHA_OIF`) must not yield a next hop.
                 prop_assert!(hop(&object, 1).is_none() || length >= 30);
             }
         }

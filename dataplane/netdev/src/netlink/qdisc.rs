@@ -22,7 +22,7 @@ const FIRST_PRIORITY: u32 = 1;
 /// A filter priority after `tc`'s default one, so that the user's filters see every packet.
 const LAST_PRIORITY: u32 = 0xc100;
 
-/// The tc filters of a `clsact` qdisc at one priority.
+/// Identifies a list of tc filters: the device, the `clsact` hook (ingress or egress) and the priority.
 #[derive(Clone, Copy)]
 struct FilterLocation {
     index: u32,
@@ -149,7 +149,7 @@ impl Netlink {
                 return Ok(());
             }
         }
-        // The filter may have been on an `ingress` qdisc.
+        // Delete the now empty `clsact` qdisc. That fails with `EINVAL` if the filter was on an `ingress` qdisc instead.
         let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
         ignore_errnos(&[Errno::INVAL], self.change(context, qdisc, 0))
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{DecodeError, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 
-/// The bits of an attribute's type that are no flags (`NLA_TYPE_MASK`).
+/// The mask that removes the flag bits from a netlink attribute's type (`NLA_TYPE_MASK`).
 const TYPE_MASK: u16 = 0x3fff;
 
 /// A message's type, the `N` bytes of its protocol's header, and its encoded [`Attributes`].

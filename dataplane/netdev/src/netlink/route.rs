@@ -243,7 +243,7 @@ fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
         _ => return Err(NoRoute::Group),
     }
     let mut route = Route::default();
-    // A single next hop has its flags in the route's flags, in the same bits.
+    // For a route with a single next hop, the next-hop flags are the low byte of the route's flags.
     let bits = u8::try_from(message.header.flags.bits() & 0xff).unwrap_or(0);
     let single_hop = hop(None, 0, RouteNextHopFlags::from_bits_retain(bits), &message.attributes);
     route.hops.extend(single_hop);

@@ -55,11 +55,11 @@ impl Netlink {
         Ok(())
     }
 
-    /// Copies the local IPv4 routes into the main table, and returns the copies.
+    /// Copies the local table's IPv4 routes into the main table, and returns the copies.
     ///
-    /// For a namespace's first rule, the kernel splits those two tables before it starts to use rules
-    /// (`fib4_rule_configure`), and meanwhile finds no local address without such copies. Splitting
-    /// earlier would slow every route lookup of containers that never get a rule.
+    /// The kernel keeps both tables merged until a namespace's first policy rule. It splits them before it enables rules
+    /// (`fib4_rule_configure`), and in between finds local addresses only through these copies. Splitting earlier would slow every route
+    /// lookup of containers that never get a rule.
     fn copy_local_routes(&mut self, index: u32) -> Result<Vec<RouteMessage>, Error> {
         const RT_TABLE_LOCAL: u8 = 255;
         let mut copies = Vec::new();

@@ -138,7 +138,7 @@ impl Program {
         };
         let program = self.xdp()?;
         let id = program.attach_to_if_index(index, mode)?;
-        // On kernels without XDP links this fails, and dropping the link detaches the program.
+        // Pinning fails on kernels without BPF links for XDP. The link is then dropped, which detaches the program.
         FdLink::try_from(program.take_link(id)?)?.pin(path)?;
         Ok(())
     }

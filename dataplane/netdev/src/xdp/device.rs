@@ -16,7 +16,7 @@ const DETACH_DEADLINE: Duration = Duration::from_secs(10);
 /// How often to check whether the kernel has released a detached program. Spinning would delay the kernel's work.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// A device, under the name that it had when it was looked up.
+/// A network device, with the name that it had at lookup time.
 #[derive(Debug)]
 pub(super) struct Device {
     pub(super) index: u32,

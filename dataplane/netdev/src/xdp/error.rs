@@ -91,7 +91,7 @@ impl fmt::Display for Cause {
         let mut last_text = String::new();
         for (depth, error) in self.chain().enumerate() {
             let text = error.to_string();
-            // Some wrappers already include their source's message.
+            // Skip an error whose text the enclosing error's message already ends with.
             if last_text.ends_with(&text) {
                 continue;
             }

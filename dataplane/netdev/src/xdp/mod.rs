@@ -54,16 +54,15 @@ static RULES: EmbeddedProgram = (include_bytes_aligned!("../../../xdp/rules.o"),
 /// A program's frame counters since it was first attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
-    /// Redirected to a socket. The socket's statistics count its own overflows.
+    /// Frames redirected to an AF_XDP socket. Overflows of the socket are counted in its own statistics.
     pub taken: u64,
     /// Passed to the kernel.
     pub passed: u64,
-    /// Matched, but dropped because their queue has no socket.
+    /// Frames that matched a rule, but were dropped because their receive queue has no AF_XDP socket.
     pub unserved: u64,
     /// Passed because a header is truncated or inconsistent; included in `passed`.
     pub malformed: u64,
-    /// First fragments of heddle's tunnel packets, which are passed like the later fragments;
-    /// included in `passed`.
+    /// First fragments of heddle's tunnel packets, which go to the kernel as later fragments do; included in `passed`.
     pub fragments: u64,
     /// VXLAN packets for heddle's port with another VNI, which may be the kernel's; part of `passed`.
     pub unknown_vni: u64,
@@ -100,7 +99,7 @@ impl Program {
         Self::load_object(RULES, pins, index)
     }
 
-    /// Checks that the kernel accepts the program with rules. Nothing is pinned or attached.
+    /// Checks that the kernel can load the rule-matching XDP program. Nothing is pinned or attached.
     pub fn check_support() -> Result<(), Cause> {
         let (bytes, name) = RULES;
         Object::open(bytes, None)?.load(name, &[])?;

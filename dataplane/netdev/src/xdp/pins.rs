@@ -23,7 +23,7 @@ pub const MOUNT_POINT: &str = "/sys/fs/bpf";
 /// only for the pages that are used.
 pub const TABLES: &str = "/run/heddle-tables";
 
-/// The bpffs directory for persistent tables, which are pinned BPF arrays where a new tmpfs mount would not outlive the process.
+/// The bpffs directory for persistent tables. They are kept there as pinned BPF arrays when a tmpfs mount would not outlive the process.
 pub const PINNED_TABLES: &str = "/sys/fs/bpf/heddle-tables";
 
 /// The subdirectory of the mount point for all heddle instances.
@@ -79,7 +79,7 @@ impl Pins {
     pub fn tables_base() -> &'static str {
         /// `PROC_PID_INIT_INO` (`linux/proc_ns.h`).
         const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
-        // A mount's ID is unique among all namespaces.
+        // Mount IDs are unique across namespaces, so a process's first mount identifies its mount namespace.
         let first_mount = |pid| {
             let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).ok()?;
             mounts.split(' ').next().map(str::to_owned)
@@ -112,7 +112,7 @@ impl Pins {
             let entry = entry.map_err(os_error("list", &self.root))?;
             match LockedDir::try_lock(entry.path()) {
                 Ok(None) => {}
-                // Another process has removed it.
+                // Another process has already removed this directory.
                 Err(error) if error.is_not_found() => {}
                 directory => {
                     directory?.map(|mut directory| directory.remove()).transpose()?;
@@ -225,11 +225,11 @@ impl LockedDir {
     }
 }
 
-/// Removes a directory without a link pin, whose maps the next start cannot use.
+/// Removes the directory if it has no pinned BPF link, since the next process could not use its maps.
 impl Drop for LockedDir {
     fn drop(&mut self) {
         if !self.is_removed && !self.file(LINK).exists() {
-            // After a failure, a later sweep removes it.
+            // If the removal fails, a later `Pins::sweep` removes the directory.
             let _ = self.remove();
         }
     }
@@ -247,7 +247,7 @@ fn mount_if_missing(mount_point: &Path) -> io::Result<()> {
 /// Mounts a dedicated tmpfs, because `/run` has a size limit, and touching a mapped file on a full tmpfs raises `SIGBUS`.
 fn mount_tmpfs_if_missing(mount_point: &Path) -> io::Result<()> {
     create_directory(mount_point)?;
-    // Of two processes that start together, one must not cover the other's mount.
+    // Lock the mount point, so that two processes that start together do not mount one tmpfs over another.
     let lock = fs::File::open(mount_point)?;
     flock(&lock, FlockOperation::LockExclusive)?;
     if is_mount_point(mount_point) {

@@ -40,7 +40,7 @@ pub enum Rule {
         /// The destination ports.
         ports: PortRange,
     },
-    /// VXLAN packets (RFC 7348) of one of our networks.
+    /// VXLAN packets (RFC 7348) with the VNI of one of heddle's networks.
     Vxlan {
         /// The destination address.
         address: IpAddr,
@@ -134,7 +134,7 @@ pub enum BadRules {
     TooMany { what: &'static str, count: usize, most: usize },
 }
 
-/// Rules as the program reads them: per map, the keys and values of `dataplane/xdp/rules.c`.
+/// The rules, encoded as the keys and values of each BPF map in `dataplane/xdp/rules.c`.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(super) struct CompiledRules {
     pub(super) kinds: u32,

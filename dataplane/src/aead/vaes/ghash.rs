@@ -17,7 +17,7 @@ use zeroize::Zeroize;
 /// Precomputed powers of the hash key: 16 for a group of blocks, and two more for the running hash and the length block.
 /// Enough powers for one reduction per packet would save 5 % of a long packet's time, but take 2.5 KiB more per key.
 pub(super) struct HashKeyPowers {
-    /// In descending order.
+    /// The powers of the hash key H, from the highest down to H^1.
     powers: [__m128i; Self::H1_INDEX + 1],
     /// For Karatsuba multiplication: the XOR of each power's halves, in both halves.
     sums: [__m128i; Self::H1_INDEX + 1],

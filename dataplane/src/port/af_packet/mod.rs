@@ -51,7 +51,7 @@ enum LinkState {
     Up,
     /// The device went down or was deleted; earlier frames may still be queued.
     Draining,
-    /// The queue is drained; the next frame shows that the device is up again.
+    /// The device is down and the socket is empty. The next received frame shows that it is up again.
     Down,
 }
 
@@ -102,13 +102,13 @@ impl Queue {
                 counters.count_lost(drops::BAD_OFFLOAD, 1);
                 ReceiveStatus::More
             }
-            // The socket reports this error once, before the frames that are still queued.
+            // The socket reports ENETDOWN once, ahead of frames that are still queued, so those must still be read.
             Errno::NETDOWN => {
                 self.link = LinkState::Draining;
                 ReceiveStatus::More
             }
             _ if self.link == LinkState::Up => ReceiveStatus::Empty,
-            // A deleted device goes down first, and the socket does not report the deletion.
+            // The socket does not report a deletion, only that the device went down first, so check whether the device still exists.
             _ => {
                 self.link = LinkState::Down;
                 if self.socket.is_there() { ReceiveStatus::Empty } else { ReceiveStatus::Gone }

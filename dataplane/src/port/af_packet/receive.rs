@@ -23,7 +23,7 @@ use crate::port::scatter::{BATCH_BYTES, ScatterBuffer};
 use crate::wire::big_tcp::{self, BigPacket, Part};
 
 thread_local! {
-    /// Room for a BIG TCP packet in each message. Only such packets touch its pages.
+    /// A buffer with room for one BIG TCP packet per recvmmsg(2) message. Its pages become resident only if such packets arrive.
     static BIG_TCP_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MESSAGES * big_tcp::MAX_LEN]);
 }
 

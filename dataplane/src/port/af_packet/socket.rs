@@ -142,7 +142,7 @@ impl AsFd for Socket {
 fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     let to_error = |step| move |source| SocketError { index, step, source };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    // Without a protocol, it receives nothing until it is bound.
+    // With protocol zero, the socket receives nothing until it is bound.
     let fd = rustix::net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)
         .map_err(to_error("socket"))?;
     let socket = Socket { fd: Arc::new(fd), frames: options.frames };

@@ -44,8 +44,7 @@ use socket::{RingSizes, Socket};
 use transmit::MAX_WAKEUPS;
 pub use umem::{Layout, Umem};
 
-/// The minimum number of frames between two reads of the kernel's drop counter, as for packet
-/// sockets.
+/// The minimum number of received frames between two reads of the kernel's drop counter.
 const DROP_POLL_FRAMES: usize = 64;
 
 /// How long a closing port waits for pending transmissions.
@@ -77,7 +76,7 @@ pub struct AfXdp {
     /// The kernel's drop counter at the last read.
     kernel_drops: u64,
     meter: Arc<Meter>,
-    /// Whether another process has the rings and their frames.
+    /// Whether a hot restart has handed the rings and their frames to another process.
     is_handed_off: bool,
 }
 
@@ -157,8 +156,8 @@ impl Port for AfXdp {
         if self.received_since_drop_check >= DROP_POLL_FRAMES {
             self.poll_drops(counters);
         }
-        // A zero-copy queue without frames receives nothing, not even for the host, and never
-        // becomes readable: it is polled until the pool has frames again.
+        // With an empty fill ring, a zero-copy queue receives nothing, even for the host, and never becomes readable. So keep polling it
+        // until the pool has free buffers again.
         let is_starved = self.socket.zero_copy && self.fill_count == 0;
         if has_frames || is_starved { ReceiveStatus::More } else { self.poll_status() }
     }
@@ -176,8 +175,8 @@ impl Port for AfXdp {
         vec![self.socket()]
     }
 
-    /// Receives the rest of a partly received multi-buffer frame, which the kernel has written at
-    /// once. Whole frames stay in the ring.
+    /// Before a hot restart, receives the remaining descriptors of a partly read multi-buffer frame, which the kernel has already
+    /// published. Other frames stay in the ring.
     fn leftover(
         &mut self,
         pool: &mut Pool,

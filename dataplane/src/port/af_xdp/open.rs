@@ -102,7 +102,7 @@ impl AfXdp {
     pub fn forsake(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
         for queue in parameters.as_chunks::<{ Self::PARAMETERS }>().0 {
             let [.., layout] = *queue;
-            // An unaligned layout identifies the UMEM registration that the copy-mode ports share.
+            // Only the UMEM that the copy-mode ports share has unaligned chunks, so this tests for such a port.
             if Layout::from(layout).unaligned {
                 Self::reclaim(ledger, queue, &mut give);
             }

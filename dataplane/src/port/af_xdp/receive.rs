@@ -43,7 +43,8 @@ impl AfXdp {
             let buffer = self.socket.rx.pop(Descriptor::load);
             let Some(packet) = self.reclaim_packet(buffer, pool) else { continue };
             let continues = buffer.options & XDP_PKT_CONTD != 0;
-            // The kernel fills chunks to their end, so a frame without tailroom is copied too.
+            // Multi-buffer frames are copied into one packet. So is a frame that the kernel wrote up to the chunk's end, leaving no
+            // tailroom.
             if continues || self.reassembly.is_some() || packet.capacity() < packet.len() + TAILROOM
             {
                 self.reassemble(packet, continues, pool, batch, counters);
@@ -66,7 +67,8 @@ impl AfXdp {
                 Ok(offset) => {
                     self.socket.fill.push(|slot| slot.store(offset as u64, Ordering::Relaxed))
                 }
-                // Unreachable: lending fails only for a frame of another arena, and all of this worker's frames are in the UMEM.
+                // Unreachable: recording a buffer as kernel-owned fails only if it is outside the UMEM, and all of this worker's buffers
+                // are in it.
                 Err(frame) => {
                     pool.give(frame);
                     break;
@@ -87,7 +89,7 @@ impl AfXdp {
         match rustix::net::recv(self.socket(), &mut empty_buffer, RecvFlags::DONTWAIT) {
             Err(error) if is_gone(error) => ReceiveStatus::Gone,
             Err(Errno::INTR) => ReceiveStatus::More,
-            // This includes a device that is down, which may come up again.
+            // Any other result counts as an empty queue, including a device that is down, since it may come up again.
             _ => ReceiveStatus::Empty,
         }
     }

@@ -33,7 +33,7 @@ pub(super) struct DescriptorFields {
     /// The byte offset in the UMEM; the upper 16 bits hold a further offset.
     pub(super) address: u64,
     pub(super) length: u32,
-    /// `XDP_PKT_CONTD`, `XDP_TX_METADATA`.
+    /// The descriptor's flags: `XDP_PKT_CONTD` and `XDP_TX_METADATA`.
     pub(super) options: u32,
 }
 

@@ -20,7 +20,7 @@ use super::ring::{Consumer, Descriptor, Producer, Ring, RingMemory};
 use super::{Error, Queue};
 use crate::sync::{AtomicU32, AtomicU64};
 
-/// Descriptors per send call, one batch, on kernels that make it configurable (6.17 and later).
+/// The number of descriptors that the kernel transmits per send call: one batch. Configurable since Linux 6.17.
 const TX_BUDGET: u32 = 256;
 const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 
@@ -132,7 +132,7 @@ impl Socket {
         // SAFETY: the value holds no address.
         let _ =
             unsafe { set(&self.sockets.send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
-        // Without the privilege the default stays, and long batches take more calls.
+        // Without `CAP_NET_ADMIN` the send buffer keeps its default size, so large batches need more send calls.
         let _ = sockopt::set_socket_send_buffer_size_force(&self.sockets.send, SEND_BUFFER_BYTES);
         self.read_mode()
     }
@@ -144,7 +144,7 @@ impl Socket {
     }
 }
 
-/// A socket without rings of its own that registers packet memory and keeps it registered.
+/// Opens an AF_XDP socket that carries no traffic, and only registers the UMEM and keeps it registered.
 pub(super) fn anchor(
     queue: Queue,
     registration: XdpUmemReg,
@@ -219,7 +219,7 @@ impl Offsets {
         Some(Self {
             producer: index(layout.producer)?,
             consumer: index(layout.consumer)?,
-            // Kernels before 5.4 have no flags, and no `need_wakeup` either.
+            // Kernels before 5.4 have no ring flags field and no `need_wakeup`, and are not supported.
             flags: index(layout.flags?)?,
             slots: checked_offset(layout.desc, align_of::<AtomicU64>(), slots)?,
         })

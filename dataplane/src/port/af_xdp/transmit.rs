@@ -70,7 +70,8 @@ impl AfXdp {
                 self.write_descriptors(slot, buffers, count, metadata);
                 Ok(())
             }
-            // Unreachable: lending fails only for a frame of another arena, and all of this worker's frames are in the UMEM.
+            // Unreachable: recording a buffer as kernel-owned fails only if it is outside the UMEM, and all of this worker's buffers are in
+            // it.
             Err(frame) => Err((Packet::new(frame, port), TransmitError::Failed)),
         }
     }
@@ -84,7 +85,7 @@ impl AfXdp {
         }
     }
 
-    /// Writes the descriptors of the packet in the slot that begins at `slot`.
+    /// Writes a packet's transmit descriptors. `slot` is the byte offset of its buffer in the UMEM.
     #[inline(always)]
     fn write_descriptors(&mut self, slot: usize, buffers: Buffers, count: u8, metadata: bool) {
         self.in_flight += 1;
@@ -171,7 +172,7 @@ impl AfXdp {
         count
     }
 
-    /// Reclaims the descriptors that the kernel has not taken. It must not be woken afterwards.
+    /// Reclaims the transmit descriptors that the kernel has not consumed. No send call may follow, or the kernel would still read them.
     pub(super) fn reclaim_unsent(&mut self, frames: &mut Vec<Frame>) {
         for buffer in self.socket.tx.unconsumed(Descriptor::load) {
             self.reclaim_descriptor(buffer.address, &mut |frame| frames.push(frame));

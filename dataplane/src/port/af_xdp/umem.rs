@@ -132,7 +132,7 @@ impl Layout {
         XdpUmemReg { addr, len, chunk_size, headroom: 0, flags, tx_metadata_len }
     }
 
-    /// Bytes that must be free in front of a sent frame.
+    /// The headroom in bytes that a transmitted frame needs for its AF_XDP metadata.
     #[inline(always)]
     pub(super) const fn metadata_bytes(self) -> usize {
         if self.metadata { METADATA_LEN } else { 0 }

@@ -30,7 +30,7 @@ pub struct Meter {
     version: AtomicU64,
 }
 
-/// The lower bound of the maximum queueing delay, in nanoseconds. The maximum is higher at rates where a few GSO packets take longer.
+/// The lower bound of the queueing delay limit, in nanoseconds. The limit is higher at rates where a few GSO packets take longer to send.
 const MIN_DELAY_LIMIT: u64 = 50_000_000;
 /// Bytes of two GSO packets.
 const TWO_GSO_PACKETS: u64 = 2 << 16;
@@ -79,7 +79,7 @@ impl Bucket {
         let old_rate = self.per_second.swap(rate.per_second, Ordering::Relaxed);
         let has_changed = burst_changed || old_rate != rate.per_second;
         if has_changed {
-            // After a slow rate, the clock may be many seconds ahead.
+            // Reset the virtual clock, which a previous low rate may have advanced many seconds into the future.
             self.clock_ns.store(0, Ordering::Relaxed);
         }
         has_changed
@@ -103,7 +103,7 @@ impl Bucket {
     }
 }
 
-/// The nanoseconds that an amount takes, rounded up so that the rate is never exceeded.
+/// The nanoseconds needed to send `amount` bytes or packets at this rate, rounded up so that the rate is never exceeded.
 fn duration_ns(amount: u64, per_second: u64) -> u64 {
     match per_second {
         0 => 0,
@@ -192,7 +192,8 @@ mod tests {
             for from in 0..sent.len() {
                 let mut total = 0;
                 for (departure, bytes) in &sent[from..] {
-                    // The interval's last packet may have only started.
+                    // The bound allows one extra packet, because the interval's last packet departs before its transmission time has
+                    // elapsed.
                     let max_bytes = burst + departure.since(sent[from].0).0 * per_second / 1_000_000_000;
                     prop_assert!(total <= max_bytes + 1, "{total} of {max_bytes}");
                     total += bytes;

@@ -23,7 +23,7 @@ impl Fixture {
         let (port, far) = Memory::pair(PortId(3), 2048, Capabilities::default());
         let limits = Arc::new(Limits::default());
         set_limits(&limits);
-        // An origin in the past, so that a full burst is available.
+        // Start the clock one second in the past, so that the full burst allowance is available.
         let origin = Instant::now().checked_sub(Duration::from_secs(1)).unwrap();
         let port = Limited::new(Box::new(port), limits, Timer::new().unwrap(), origin);
         Self { pool: pool(2048, 2), port, far, counters: PortCounters::default() }
@@ -68,7 +68,7 @@ fn received_packets_above_the_rate_are_delayed_in_order() {
     let mut fixture = Fixture::new(|limits| limits.received.set(RATES));
     fixture.inject(0..600);
     let start = 5_000_000_000;
-    // Steps of 257 µs.
+    // Poll the port every 257 µs.
     let received: Vec<_> =
         (0..389).flat_map(|step| fixture.receive(Nanos(start + step * 257_000))).collect();
     assert!(received.is_sorted(), "{received:?}");

@@ -40,8 +40,8 @@ impl Link {
         self.to_ethernet(bytes)
     }
 
-    /// MAC addresses that the link type lacks are zero. A record that is shorter than its link header
-    /// becomes an empty frame.
+    /// Converts a record of this link type to an Ethernet frame. Missing MAC addresses are zero. A record that is shorter than its link
+    /// header becomes an empty frame.
     fn to_ethernet(self, record: Vec<u8>) -> Result<Vec<u8>, Fault> {
         let frame = match self.kind {
             DataLink::ETHERNET => return Ok(record),
@@ -59,8 +59,8 @@ impl Link {
 
 const LINUX_SLL2: u32 = 276;
 
-/// A record of `tcpdump -i any`, with the offsets of its ethertype, of the sender's address length and
-/// address, and of the payload.
+/// Converts a Linux cooked capture (SLL) record to an Ethernet frame, given the offsets of its ethertype, source address length, source
+/// address and payload.
 fn from_sll(record: &[u8], [ethertype, length, address, payload]: [usize; 4]) -> Option<Vec<u8>> {
     let (header, payload) = record.split_at_checked(payload)?;
     let source = if header[length] == 6 { &header[address..][..6] } else { &[0; 6] };

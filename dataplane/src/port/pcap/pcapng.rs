@@ -110,7 +110,7 @@ impl<R: BufRead> Reader<R> {
                 (IF_TSRESOL, &[digits]) => {
                     interface.units_per_second = 10_u128.saturating_pow(digits.into())
                 }
-                // The format counts bits, but some programs write bytes.
+                // pcapng specifies the FCS length in bits, but some programs write it in bytes.
                 (IF_FCSLEN, &[size]) => {
                     interface.link.fcs = if size < 8 { size } else { size / 8 }.into()
                 }
@@ -147,7 +147,7 @@ impl<R: BufRead> Reader<R> {
 
 impl Interface {
     fn time(&self, units: u128) -> Duration {
-        // Units have 64 bits, so the product does not overflow.
+        // A time stamp has at most 64 bits, so the multiplication cannot overflow 128 bits.
         let nanos = units % self.units_per_second * 1_000_000_000 / self.units_per_second;
         let seconds = u64::try_from(units / self.units_per_second).unwrap_or(u64::MAX);
         let seconds = Duration::from_secs(seconds.saturating_add(self.offset_seconds));

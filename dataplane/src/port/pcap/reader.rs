@@ -74,7 +74,7 @@ pub struct Reader<R: Read> {
     records: u64,
 }
 
-/// A source with the bytes that were read for format detection put back in front.
+/// A reader that first replays the bytes consumed for format detection, and then continues with the file.
 type Peeked<R> = Chain<Cursor<Vec<u8>>, R>;
 
 enum Source<R> {

@@ -123,8 +123,7 @@ fn attach(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
     check_result(result)
 }
 
-/// Lets the kernel leave checksums and segmentation to the reader. Returns whether that includes
-/// UDP segmentation, which kernels before 6.2 reject.
+/// Enables checksum and segmentation offload on the TAP. Returns whether that includes UDP segmentation, which kernels before 6.2 reject.
 pub(in crate::port) fn set_offloads(queue: &OwnedFd) -> Result<bool, Errno> {
     let tcp = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
     let udp = libc::TUN_F_USO4 | libc::TUN_F_USO6;

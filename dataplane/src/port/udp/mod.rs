@@ -69,7 +69,7 @@ pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
 #[derive(Debug)]
 pub struct Queue {
     receive_fd: OwnedFd,
-    /// The port's number, if `receive_fd` is a queue of the TAP behind a VXLAN device.
+    /// The port's ID if packets are received through a TAP that a kernel VXLAN device feeds; `None` if `receive_fd` is a UDP socket.
     tap: Option<PortId>,
     buffers: ReceiveBuffers,
     local: SocketAddr,

@@ -31,18 +31,18 @@ const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 /// The payload length that fits every small buffer, even with the largest headroom that cache colouring gives it.
 const SMALL_CAPACITY: usize = 2752;
 
-/// Shorter datagrams are not scattered into their own slots: copying them is cheap.
+/// The minimum datagram length that gets its own receive buffer. Shorter datagrams are cheap to copy instead.
 const MIN_SCATTER_LEN: usize = 512;
 
-/// The buffers for the next messages, and the messages that have not been split yet.
+/// The buffers for the next recvmmsg(2) call, and the received GRO messages that have not been split into datagrams yet.
 ///
-/// Each worker has one, and it keeps its slots: 256 KiB for the predicted datagrams and a large buffer per message,
-/// whose untouched pages take no memory.
+/// Each worker keeps these buffers allocated: 256 KiB for the predicted datagrams, and a large buffer per message, whose untouched pages
+/// take no memory.
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     port: PortId,
     prediction: PredictedLayout,
-    /// The number of messages to request; it grows while reads are full.
+    /// The number of messages to request from recvmmsg(2). It grows while calls return as many as requested.
     max_request: usize,
     /// The receive buffers for individual datagrams: `prediction.count` buffers of `prediction.size` bytes per message.
     slots: Vec<Packet>,
@@ -194,7 +194,7 @@ impl ReceiveBuffers {
         if messages == 0 { Err(Errno::NOBUFS) } else { Ok(messages) }
     }
 
-    /// The slot that holds exactly this byte range of a message, if there is one.
+    /// The index of the per-datagram buffer that holds exactly this byte range of a message, if there is one.
     #[inline(always)]
     fn slot_of(&self, message: usize, range: &Range<usize>) -> Option<usize> {
         let PredictedLayout { size, count } = self.prediction;
@@ -205,8 +205,7 @@ impl ReceiveBuffers {
         (is_aligned && fits).then_some(message * count + number)
     }
 
-    /// Takes the packet out of a slot, and replaces the slot. Without a free slot, the packet is
-    /// dropped.
+    /// Takes the datagram in buffer `slot` as a packet, and allocates a replacement buffer. If none is free, the datagram is dropped.
     #[inline(always)]
     fn take(&mut self, slot: usize, len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
         let new_slot = self.prediction.slot(pool, self.port).ok_or(drops::NO_MEMORY)?;
@@ -255,8 +254,7 @@ impl ReceiveBuffers {
         Ok(packet)
     }
 
-    /// A message's bytes from `offset` to the end of their slot; not empty if `offset` is inside
-    /// the message.
+    /// A received message's bytes from `offset` to the end of the buffer that holds them; not empty if `offset` is inside the message.
     fn bytes(&self, message: usize, offset: usize) -> &[u8] {
         let PredictedLayout { size, count } = self.prediction;
         let (number, from) = (offset / size, offset % size);

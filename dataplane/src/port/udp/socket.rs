@@ -85,7 +85,7 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     if workers == 0 || sending == 0 {
         return Err(Error::None { workers, sending });
     }
-    // The first socket binds exclusively, to detect conflicts, and only then lets the others join.
+    // The first socket binds without `SO_REUSEPORT` to detect conflicts, and then enables it so that the other workers can bind.
     let first_socket = open_receiver(options, false)?;
     let result = sockopt::set_socket_reuseport(&first_socket, true);
     result.map_err(os_error(options, "SO_REUSEPORT"))?;

@@ -81,7 +81,7 @@ pub(super) struct Message<'a> {
     pub(super) headers: usize,
     /// The length of each datagram's payload but the last.
     pub(super) size: usize,
-    /// The payloads. Each slice has one or more whole ones.
+    /// The datagram payloads. Each I/O slice holds one or more complete payloads.
     pub(super) payloads: &'a [IoSlice<'a>],
 }
 
@@ -101,7 +101,7 @@ impl Message<'_> {
     }
 }
 
-/// Receives one message into every `count` vectors: see [`mmsg::receive`].
+/// Receives messages, each into `count` consecutive I/O vectors: see [`mmsg::receive`].
 #[inline]
 pub(super) fn receive(
     socket: BorrowedFd<'_>,

@@ -18,7 +18,7 @@ use crate::port::Refused;
 use crate::port::coalesce::{Counts, count_failure};
 use crate::port::mmsg::MESSAGES;
 
-/// The maximum number of slices that are grouped at once.
+/// The maximum number of payload slices in one batch of messages.
 const MAX_SLICES: usize = 256;
 
 /// The maximum number of datagrams per message. Later kernels allow twice as many, but only small
@@ -88,7 +88,7 @@ impl Sender {
         refused
     }
 
-    /// Sends the messages that have been assembled in `plan`, and empties it.
+    /// Sends the assembled messages, socket by socket, and empties `plan`.
     fn send_plan(&mut self, plan: &mut SendPlan<'_>, refused: &mut Refused) {
         if plan.messages.is_empty() {
             return;
@@ -156,7 +156,7 @@ fn counts(message: &Message<'_>) -> Counts {
     Counts { packets: message.datagrams().count() as u64, bytes: bytes.sum::<usize>() as u64 }
 }
 
-/// The assignment of payloads to messages.
+/// Packet payloads, grouped into the UDP GSO messages that will be sent.
 #[derive(Default)]
 struct SendPlan<'a> {
     /// The messages, in the order in which they started.
@@ -184,8 +184,8 @@ impl<'a> SendPlan<'a> {
         self.messages.is_full() || self.slices.is_full()
     }
 
-    /// Adds one or more of `payloads`, which have `size` bytes each, and returns the others. The
-    /// plan must not be full.
+    /// Adds the leading datagrams of `payloads`, which have `size` bytes each, to a message, and returns the remaining bytes. The plan must
+    /// not be full.
     #[inline(always)]
     fn add(
         &mut self,
@@ -218,7 +218,7 @@ impl<'a> SendPlan<'a> {
         rest
     }
 
-    /// Arranges the slices contiguously by message.
+    /// Copies the payload slices into `payloads`, ordered so that those of each message are adjacent.
     fn gather(&mut self, payloads: &mut ArrayVec<IoSlice<'a>, MAX_SLICES>) {
         let mut end = 0;
         for message in &mut self.messages {

@@ -56,7 +56,7 @@ impl Workload {
     }
 }
 
-/// A workload on one arrangement of hosts.
+/// A row of the benchmark's report: one workload on one layout of hosts.
 struct Row {
     name: String,
     hosts: HostLayout,
@@ -158,7 +158,7 @@ fn with_spinners<T>(has_cpu_load: bool, work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         for _ in 0..count {
-            // No spin hint: a hypervisor would take it as a reason to yield the core.
+            // Do not use `spin_loop`: a hypervisor would treat its PAUSE instruction as a reason to deschedule the vCPU.
             scope.spawn(|| while !std::hint::black_box(&stop).load(Ordering::Relaxed) {});
         }
         work()

@@ -38,7 +38,7 @@ pub(super) enum Program {
     NewConnections(u8),
     /// A file of 1 MB from nginx, on 8 persistent connections.
     LargeFiles,
-    /// One `GET` after the other, on one connection.
+    /// Sequential Redis `GET` requests on one connection.
     Redis,
 }
 
@@ -126,14 +126,14 @@ impl Program {
     }
 }
 
-/// Debian's `redis-tools` has the server under another name, without the system service of `redis-server`.
+/// The name of the Redis server executable. Debian's `redis-tools` has it under another name, without installing a system service.
 fn redis_server() -> &'static str {
     let is_in_tools = require("redis-server").is_err() && require("redis-check-rdb").is_ok();
     if is_in_tools { "redis-check-rdb" } else { "redis-server" }
 }
 
 impl RunningPrograms {
-    /// Starts the programs, and stops the client once its requests arrive.
+    /// Starts the servers and the client, and suspends the client once its first requests have been served.
     pub(super) fn start(lab: &Lab, program: Program, service: &Service<'_>) -> Result<Self, Error> {
         let Service { client, address, replicas } = service;
         let mut servers = Vec::new();
@@ -169,7 +169,7 @@ impl RunningPrograms {
         let meter = Meter::start(None);
         let (work_before, started) = (self.work(), Instant::now());
         thread::sleep(time);
-        // A measurement without progress would have no ratio. Extend it, so that the whole stall is counted.
+        // Extend a measurement until a request completes: zero progress gives no ratio, and the whole stall should be counted.
         while self.work() <= work_before && started.elapsed() < MAX_STALL {
             cancel.check()?;
             thread::sleep(POLL_INTERVAL);
@@ -206,7 +206,7 @@ impl RunningPrograms {
         cancel.check()
     }
 
-    /// The running total of [`Sample::work`]. wrk sends a request, and Redis a reply, with one write(2).
+    /// The client's total requests or gigabits so far (see [`Sample::work`]). Each wrk request and each Redis reply is one write(2).
     fn work(&self) -> f64 {
         match self.program {
             Program::LargeFiles => io_counter(&self.client, "rchar: ") as f64 * 8e-9,
@@ -264,7 +264,7 @@ mod tests {
             let (mut load, _container, lab) = start(program);
             run_until_progress(&load, &lab);
             set_paused(load.client.pid(), false);
-            // Without servers no further request is written, and the client's total is final.
+            // Suspend the servers, so that the client sends no further request and its request count is final.
             load.servers.iter().for_each(|server| set_paused(server.pid(), true));
             let mut requests = 0.0;
             let mut is_final = || Ok(std::mem::replace(&mut requests, load.work()) == requests);

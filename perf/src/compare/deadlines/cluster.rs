@@ -34,7 +34,7 @@ pub(super) fn health_propagation_time(rig: &Rig<'_>) -> Result<Duration, Error> 
         rig.wait_until_shown(hosts.api(host), "services", &format!("\"is_up\":{is_up}"))
     };
     wait(1, true)?;
-    // Another host shows a backend's health only while it fails.
+    // `heddle show services` on a remote host reports a backend's health only while the backend is unhealthy.
     rig.wait_until_shown(hosts.api(0), "services", "\"health\":null")?;
     drop(server);
     wait(1, false)?;

@@ -30,7 +30,7 @@ const CHANGES: [(&str, &str, &str); 9] = [
     ("DELETE", "peers/new-%", ""),
 ];
 
-/// A percentile of the time of an API request among many peers and remotes, for the slowest kind of change.
+/// The given percentile of API request latency with many peers and remote endpoints, for the slowest kind of configuration change.
 pub(super) fn config_change_time(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
     let mut plan = overlay::plan("udp");
     plan.settings.more = large_network("overlay", 2) + &peers_and_remotes();

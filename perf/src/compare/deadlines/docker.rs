@@ -13,7 +13,7 @@ use crate::lab::machine::Machine;
 use crate::lab::plugin_proxy::{Call, PluginProxy};
 use crate::lab::process::require;
 
-/// The median by which `docker run --rm` takes longer with heddle, or zero.
+/// The median extra time that `docker run --rm` takes on a heddle network compared with Docker's bridge; zero if it is faster.
 pub(super) fn container_run_overhead(rig: &Rig<'_>) -> Result<Duration, Error> {
     let machine = start_machine(rig, &Lan::build(rig, 2)?.hosts[0], lan::address(1))?;
     machine

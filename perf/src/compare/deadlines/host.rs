@@ -32,7 +32,7 @@ pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration, Error>
     longest(SHUTDOWNS, |shutdown| {
         percentile(0, 5, &mut |_| {
             host.shut_down(shutdown)?;
-            // A kernel flushes its neighbours when it notices the loss of the carrier: the worst case.
+            // Wait for the worst case: the container's kernel flushes its neighbour table once it detects the loss of carrier.
             rig.wait("the loss of the carrier", &mut || {
                 let link = host.testbed.containers[0].netlink(|netlink| netlink.link(DEVICE))?;
                 Ok(port != Port::Created(Kind::Tap) || link.is_some_and(|link| !link.running))

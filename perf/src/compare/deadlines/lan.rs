@@ -17,7 +17,7 @@ pub(super) struct Lan {
 }
 
 impl Lan {
-    /// Creates hosts with permanent neighbour entries, because all namespaces share the limit on dynamic ones.
+    /// Creates a LAN of `count` hosts. Neighbour entries are permanent, because the kernel's limit on dynamic ones spans all namespaces.
     pub(super) fn build(rig: &Rig<'_>, count: usize) -> Result<Self, Error> {
         let hosts = (0..count).map(|host| rig.lab.container(&name(host)));
         let hosts = hosts.collect::<Result<Vec<_>, _>>()?;
@@ -39,7 +39,7 @@ impl Lan {
         Ok(Self { hosts, bridge })
     }
 
-    /// Cuts these hosts off without a loss of carrier, and connects all others.
+    /// Partitions the LAN between `hosts` and all other hosts, without a loss of carrier.
     pub(super) fn isolate(&self, hosts: &[usize]) -> Result<(), Error> {
         self.bridge.netlink(|netlink| bridge::partition(netlink, hosts))
     }

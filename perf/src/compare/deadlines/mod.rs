@@ -29,7 +29,7 @@ use crate::lab::overlay::Encryption::Agreed;
 use host::Port::{Created, Existing};
 use rig::Rig;
 
-/// A group (its name on the command line), a workload, the target in milliseconds, and one measurement.
+/// One measurement: its group (as named on the command line), its workload name, its target in milliseconds, and its function.
 type Row = (&'static str, &'static str, u32, fn(&Rig<'_>) -> Result<Duration, Error>);
 
 #[rustfmt::skip]

@@ -153,7 +153,7 @@ pub(super) fn mean_rekey_interval(rig: &Rig<'_>) -> Result<Duration, Error> {
     Ok(started.elapsed() / ROTATIONS)
 }
 
-/// Two hosts with a TAP each, so that workers forward every packet.
+/// A topology of two heddle hosts whose containers use TAP devices, so that no flow is offloaded to the kernel.
 pub(super) fn plan(io: &str) -> Plan {
     let mut plan = Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
     plan.settings.underlay = format!("io = \"{io}\"\n");

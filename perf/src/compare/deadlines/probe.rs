@@ -23,7 +23,7 @@ impl Probe {
         let arrivals = Arc::downgrade(&probe.0);
         thread::spawn(move || {
             while let Some(probe) = arrivals.upgrade().map(Self) {
-                // A failed send shows as a gap.
+                // Ignore send errors: a failed send appears as a gap between arrivals.
                 let _ = client.send_to(&[0], address);
                 thread::sleep(INTERVAL);
                 while server.recv(&mut [0]).is_ok() {
@@ -35,7 +35,7 @@ impl Probe {
         Ok(probe)
     }
 
-    /// The time from `moment` to the next arrival, for which it waits.
+    /// Waits for the first datagram that arrives after `moment`, and returns the time from `moment` to its arrival.
     pub(super) fn first_after(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration, Error> {
         rig.wait("a datagram", &mut || Ok(self.arrivals().last() > Some(&moment)))?;
         let arrivals = self.arrivals();

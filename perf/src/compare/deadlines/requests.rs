@@ -34,7 +34,7 @@ impl Requests {
     pub(super) fn start(client: &Netns, servers: Vec<SocketAddr>) -> Result<Self, Error> {
         let log = Arc::default();
         let weak_log = Arc::downgrade(&log);
-        // A thread starts in the namespace of its parent.
+        // Spawn the thread inside the client's network namespace, which it inherits.
         client.run(|| thread::spawn(move || run(&servers, &weak_log)))?;
         Ok(Self(log))
     }

@@ -14,7 +14,7 @@ use crate::lab::traffic::ping::until_answered;
 use crate::lab::traffic::{self, Pair};
 use crate::lab::{Error, query};
 
-/// The limit of every wait. It is far above all targets.
+/// The timeout for waiting on any condition. It is far above all measurement targets.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The two ways to end heddle: SIGKILL and SIGTERM.
@@ -104,7 +104,7 @@ pub(super) fn longest<T>(
     cases.into_iter().try_fold(Duration::ZERO, |longest, case| Ok(longest.max(measure(case)?)))
 }
 
-/// A percentile of the times that `measure` returns for the numbers below `count`.
+/// Calls `measure` with each index from 0 to `count - 1`, and returns a percentile of the resulting times.
 pub(super) fn percentile(
     percent: usize,
     count: usize,

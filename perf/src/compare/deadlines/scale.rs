@@ -119,7 +119,7 @@ impl LargeCluster<'_> {
         let (socket, _) = self.add_container(host, &format!("new-{number}"))?;
         let mut unanswered: Vec<_> = peers.iter().collect();
         self.rig.wait("replies from all containers", &mut || {
-            // A datagram that cannot be sent is lost.
+            // Ignore send errors: the next round sends to every unanswered container again.
             unanswered.iter().for_each(|(_, address)| _ = socket.send_to(&[0], address));
             thread::sleep(PROBE_INTERVAL);
             for (peer, _) in &unanswered {
@@ -137,7 +137,7 @@ impl LargeCluster<'_> {
 
     fn add_container(&self, host: usize, name: &str) -> Result<Endpoint, Error> {
         let container = self.rig.lab.container(name)?;
-        // As Docker does on a network without IPv6. Router solicitations would be flooded to all hosts.
+        // Disable IPv6, as Docker does on an IPv4-only network. Otherwise router solicitations would be flooded to all hosts.
         container.disable_ipv6()?;
         let address = self.cluster.attach(host, &container, "web")?;
         let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));

@@ -19,10 +19,10 @@ use crate::threads::concurrently;
 
 const NODES: usize = 4;
 const WORKER: usize = 3;
-/// The time from a host's death to the start of new tasks.
+/// The delay between a node's failure and the service update that starts new tasks.
 const UPDATE_DELAY: Duration = Duration::from_secs(6);
 
-/// One task on each node, which replies with its ID and finishes its requests when it is stopped.
+/// The command that creates the test service: one task per node, which replies with its ID and finishes its requests when stopped.
 const SERVICE: &str = "docker service create --detach --no-resolve-image --name front --mode global \
     --network web --publish 8080:80 --hostname '{{.Task.ID}}' --update-parallelism 0 \
     --update-order start-first --update-failure-action continue --update-monitor 1s \
@@ -73,8 +73,8 @@ impl<'a> Swarm<'a> {
         manager.run(SERVICE).map(|_| swarm)
     }
 
-    /// Cuts a node off, and replaces the tasks of the others. Returns the start of the last failed
-    /// request, and the longest time from a task's readiness to its first response through a node.
+    /// Isolates the node `victim`, and replaces the tasks on the other nodes. Returns the time until the last failed request started, and
+    /// the longest time from a task's readiness to its first response through a node.
     fn fail_node(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2], Error> {
         let survivors: Vec<_> = (0..NODES).filter(|node| *node != victim).collect();
         let failed_at = SystemTime::now();
@@ -105,7 +105,7 @@ impl<'a> Swarm<'a> {
         Ok([failure_time.unwrap_or_default(), task_delay])
     }
 
-    /// Waits for a node's first task to become healthy after a moment. Returns its ID and that time.
+    /// Waits until a task on `node` becomes healthy after `since`. Returns the task's ID and the time at which it became healthy.
     fn next_ready_task(
         &self,
         node: usize,

@@ -20,7 +20,7 @@ use scenario::Scenario;
 const VPP: &str = "VPP";
 const QUANTITY: &str = "clocks per packet";
 
-/// The workloads that VPP has a counterpart of.
+/// The pipeline workloads for which an equivalent VPP configuration exists.
 const WORKLOADS: [&str; 13] = [
     "bridge-endpoints-2",
     "bridge-learned-1k",
@@ -37,10 +37,10 @@ const WORKLOADS: [&str; 13] = [
     "vip-100k",
 ];
 
-/// heddle's cycles as a share of VPP's, at most.
+/// The target: the maximum ratio of heddle's cycles per packet to VPP's.
 const TARGET_RATIO: f64 = 0.8;
 
-/// Packets of one repeat, on either side.
+/// The number of packets that heddle and VPP each process in one repeat.
 const PACKETS: usize = 1 << 19;
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {

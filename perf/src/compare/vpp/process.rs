@@ -19,7 +19,7 @@ pub(super) const PROGRAMS: [&str; 2] = ["vpp", "vppctl"];
 
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// VPP gets huge pages if this many are free. heddle's packet memory takes them too.
+/// The number of free huge pages required to run VPP with huge pages, which heddle's packet memory also uses.
 const HUGE_PAGES: u64 = 512;
 
 /// A configured VPP process. It is paused between measurements, because its worker busy-polls.
@@ -65,7 +65,7 @@ impl Vpp {
     /// Sends packets of the stream that was added last, and returns VPP's cycles per packet. Fails unless VPP transmits all of them.
     pub(super) fn cycles_per_packet(&self, packets: usize) -> Result<f64, Error> {
         set_paused(self.daemon.pid(), false);
-        // The first round refills the caches.
+        // Send a shorter, unmeasured round first to warm the CPU caches.
         let runtime = self.send(packets / 4).and_then(|_| self.send(packets));
         set_paused(self.daemon.pid(), true);
         let Runtime { cycles, sent } = runtime?;

@@ -91,7 +91,7 @@ fn tunnel(is_encrypted: bool) -> String {
     )
 }
 
-/// VPP's commands for the service. A load-balancing mapping needs two backends.
+/// The VPP CLI commands that configure NAT load balancing for the service. VPP requires at least two backends in such a mapping.
 fn nat() -> String {
     let ((vip, port), target, mac) = (clients::VIP, clients::TARGET, workload::mac(1));
     let [first, second] = [1, 2].map(workload::ipv4);

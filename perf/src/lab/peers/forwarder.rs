@@ -13,11 +13,11 @@ use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::pipeline::measure;
 
-/// The bare AF_XDP forwarder, on two veths as heddle makes them.
+/// A minimal AF_XDP forwarder between two veths that are configured like heddle's.
 #[derive(Clone, Copy, Debug)]
 pub struct BareForwarder;
 
-/// The forwarder's ends of its veths.
+/// The names of the veth ends in the forwarder's namespace.
 const HOST_VETHS: [&str; 2] = ["near-1", "near-2"];
 
 const THREAD_NAME: &str = "forwarder";

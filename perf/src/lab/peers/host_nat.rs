@@ -22,12 +22,12 @@ pub(crate) enum Direction {
     Egress,
 }
 
-/// What connects the container to its host.
+/// The implementation that connects the container to its host and performs NAT.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Driver {
     /// heddle creates the veth, and leaves moving and configuring it to the container engine, as with Docker.
     Handover,
-    /// heddle, which configures the container itself, as for CNI. With published ports, that includes a source route.
+    /// heddle creates and configures the container's device, as with CNI. With published ports, it also adds a source route.
     Heddle(Variant),
     /// A Linux bridge with nftables.
     Bridge,
@@ -82,7 +82,7 @@ fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
     tables
 }
 
-/// Starts heddle, and does the engine's part: it moves the device into the container and configures it.
+/// Starts heddle, then moves the device into the container and configures it, as Docker Engine would.
 fn start_with_handover(
     testbed: &Testbed<'_>,
     host: Container,
@@ -127,7 +127,7 @@ fn start_bridge(
     ))
 }
 
-/// The link between the host, which has the gateway's address, and the machine outside.
+/// The subnet of the link between the host and the external machine. The host has the gateway address.
 const OUTSIDE: Network = Network { name: "outside", number: 9, kinds: [Kind::Tap; 2] };
 
 /// The name that [`route`] gives the host's device on the link to the external machine.

@@ -20,7 +20,7 @@ pub struct Counters {
 impl Counters {
     /// Reads the counters of a namespace.
     pub fn of(netns: &Netns) -> Result<Self, netns::Error> {
-        // Not /proc/net: that is the namespace of the process's first thread.
+        // Use `/proc/thread-self`, because `/proc/net` shows the network namespace of the process's main thread.
         let read = || fs::read_to_string("/proc/thread-self/net/snmp").unwrap_or_default();
         Ok(Self::parse(&netns.run(read)?))
     }
@@ -48,7 +48,7 @@ impl Sub for Counters {
     }
 }
 
-/// A number from a table of two lines per protocol, names and values. Zero if it is not there.
+/// Reads a counter from the text of `/proc/net/snmp`, which has a line of names and a line of values per protocol. Zero if it is missing.
 fn value(text: &str, protocol: &str, name: &str) -> u64 {
     let mut lines = text.lines().filter(|line| line.starts_with(protocol));
     let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());

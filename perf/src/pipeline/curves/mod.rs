@@ -32,7 +32,7 @@ pub struct Curves {
 }
 
 const REPEATS: usize = 5;
-/// The packets or lookups of one repeat.
+/// The number of packets, and of table lookups, in one repeat of a measurement.
 const PACKETS: u64 = 1 << 19;
 const LOOKUPS: u32 = 1 << 17;
 

@@ -1,4 +1,4 @@
-//! A [`Decision`] in the layout of a frame, so that matching and rewriting take a few word operations.
+//! A cached [`Decision`] compiled to 64-bit words that mirror the frame's headers, so that matching and rewriting take few operations.
 
 use std::ops::Range;
 
@@ -212,7 +212,7 @@ mod tests {
         let (key, rewrite) = compile::<N>(&Decision::between(&ingress, &egress, 1500)).unwrap();
         let frame = datagram::<N>(old, ttl);
 
-        // With any bit flipped, the key matches where the decision does. Lengths are the parser's job.
+        // Flips each bit, and checks that the compiled key and the parser agree. Length fields are skipped: only the parser checks them.
         let length = if N == V4_WORDS { L3 + 2..L3 + 4 } else { L3 + 4..L3 + 6 };
         for bit in (0..64 * N).filter(|bit| !length.contains(&(bit / 8))) {
             let mut flipped = frame.clone();

@@ -1,4 +1,4 @@
-//! The entries of a worker's flow cache. [`cache`](crate::cache) decides what is recorded and replayed.
+//! Storage and hit-rate tracking of a worker's flow cache. [`cache`](crate::cache) decides which flows are cached.
 
 mod compiled;
 mod table;
@@ -19,7 +19,7 @@ const WINDOW_LOOKUPS: u32 = 4 * CAPACITY;
 /// For how many packets the cache is bypassed after too many misses. At most 0.5 % of all packets then pay for a miss.
 const PAUSE_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
 
-/// The decisions that one worker has recorded.
+/// One worker's cache of per-flow forwarding decisions.
 #[derive(Default)]
 pub struct FlowCache {
     v4: Table<V4_WORDS>,

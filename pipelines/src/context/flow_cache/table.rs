@@ -114,7 +114,7 @@ impl<const N: usize> Table<N> {
         header: &Header<N>,
     ) -> Option<(usize, &Entry<N>)> {
         let tags = u64::from_le_bytes(self.tags[set]);
-        // The highest bit of each byte that equals the tag. The last operand excludes free entries.
+        // Compares all eight tags at once: sets the top bit of each byte that equals `tag`. `& tags` excludes free entries.
         let differences = tags ^ (LOW_BITS * u64::from(tag));
         let mut candidates = differences.wrapping_sub(LOW_BITS) & !differences & HIGH_BITS & tags;
         let entries = self.sets.get(set)?;
@@ -130,7 +130,7 @@ impl<const N: usize> Table<N> {
     }
 }
 
-/// The set and the tag of a key. The hash has no secret: collisions only make the cache pause.
+/// Hashes a key to its bucket index and tag byte. The hash is unkeyed: forced collisions only cause misses, which pause the cache.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "bits of a hash")]
 fn set_and_tag<const N: usize>(context: Context, header: &Header<N>) -> (usize, u8) {

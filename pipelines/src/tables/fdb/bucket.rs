@@ -7,8 +7,8 @@ use dataplane::time::Tick;
 
 use super::{Entry, Key, PortGeneration, Row};
 
-/// Slots per line: the keys are its first words, the values follow. Fewer under loom, so that
-/// buckets fill and slots are used again within few steps.
+/// Slots per bucket (cache line), which stores all keys first and then the values. Fewer under loom, so that buckets fill and slots are
+/// reused within few steps.
 pub(super) const WAYS: usize = if cfg!(loom) { 2 } else { 4 };
 
 /// The key word of a slot that was never used.
@@ -135,7 +135,7 @@ pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
     (match_mask != 0).then(|| Slot::at(line, match_mask.trailing_zeros() as usize))
 }
 
-/// Whether the line has ever been full, so that its keys may lie in their secondary buckets.
+/// Whether the bucket has ever been full, so that keys that hash to it may have overflowed to their secondary buckets.
 #[inline(always)]
 pub(super) fn was_full(line: &Line) -> bool {
     line.0[..WAYS].iter().all(|key| key.load(Ordering::Relaxed) != EMPTY)

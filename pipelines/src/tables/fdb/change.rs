@@ -17,7 +17,7 @@ impl Table {
         seen_value: Value,
         limit: u32,
     ) -> Learned {
-        // Load the value only once: it could die between two loads.
+        // Load the value only once: another thread could delete the entry between two loads.
         let slot_value = found.map(|slot| (slot, slot.value()));
         match slot_value {
             Some((slot, value)) if value.is_alive() => {
@@ -95,8 +95,8 @@ impl Table {
         Learned::Moved { from }
     }
 
-    /// Inserts an entry or revives a dead one. It locks both buckets, which excludes other inserters of the same key
-    /// and the sweeper.
+    /// Inserts an entry, or reuses a deleted one with the same key. Locks both of the key's buckets, to exclude concurrent inserts of that
+    /// key and the ageing sweep.
     fn insert(&self, key: Key, seen_value: Value, limit: u32) -> Learned {
         let hash = self.view().hash(key);
         let (first, second) = (self.view().primary_index(hash), self.view().secondary_index(hash));

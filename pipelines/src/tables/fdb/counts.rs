@@ -16,7 +16,7 @@ pub const fn count_lines_for(ports: usize) -> usize {
 
 pub(super) struct Counts {
     pub(super) lines: SharedLines,
-    /// The last line may have unused words.
+    /// The number of ports that have a counter. The last cache line may have unused words.
     pub(super) ports: usize,
 }
 

@@ -165,8 +165,7 @@ fn loom_refreshed_entry_is_not_swept() {
     });
 }
 
-/// The previous test with the threads swapped: the order in which threads first run decides which
-/// interleavings loom takes for equivalent.
+/// The race between refresh and sweep, with the threads swapped: loom prunes different interleavings depending on which thread runs first.
 #[test]
 fn loom_swept_entry_is_learned_again() {
     loom::model(|| {

@@ -153,7 +153,7 @@ impl Key {
 pub struct PortGeneration(NonZeroU16);
 
 impl PortGeneration {
-    /// The first use of a port number.
+    /// The generation of a port number that has never been reused.
     pub const FIRST: Self = Self(NonZeroU16::MIN);
 
     /// A generation from its number, `None` for zero.
@@ -164,7 +164,7 @@ impl PortGeneration {
         }
     }
 
-    /// The number, never zero.
+    /// The generation as an integer, never zero.
     #[inline(always)]
     pub const fn number(self) -> u16 {
         self.0.get()

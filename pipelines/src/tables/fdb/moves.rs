@@ -48,7 +48,7 @@ struct Record {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MoveDecision {
-    /// The move is allowed. Count it once it is made.
+    /// The move is allowed. The caller counts it after updating the FDB entry.
     Allowed,
     /// This move starts a hold at the address's original port.
     StartsHold { original: Entry, until: Tick },
@@ -79,7 +79,7 @@ impl Moves {
                     until: held.until(now),
                 };
             }
-            // Another worker was faster, or gave the record to another key.
+            // The compare-and-swap failed because another worker updated or reassigned the record, so retry.
         }
         MoveDecision::Allowed
     }

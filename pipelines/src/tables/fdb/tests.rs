@@ -264,7 +264,7 @@ struct Model {
 
 impl Model {
     fn new(lines: usize, limit: u32) -> Self {
-        // Close to the wrap of ticks, so that some runs cross it.
+        // The clock starts just before the tick counter wraps, so that some runs cross the wraparound.
         let (now, generations) = (Tick(u32::MAX - 500), [PortGeneration::FIRST; 5]);
         Self { table: table(lines, 5), limit, now, generations, learned: HashMap::new() }
     }

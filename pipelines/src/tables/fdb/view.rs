@@ -7,8 +7,8 @@ use dataplane::time::Tick;
 use super::bucket::{self, Slot, Value};
 use super::{Entry, Key};
 
-/// The fields that a lookup reads of a [`Table`](super::Table). A loop that holds a copy keeps it in registers;
-/// through the table, each acquire load would make the compiler load it again.
+/// A copy of the [`Table`](super::Table) fields that lookups need. A loop can keep the copy in registers, whereas it would have to reload
+/// the table's fields after each acquire load.
 #[derive(Clone, Copy)]
 pub(crate) struct View<'t> {
     pub(super) lines: &'t [Line],
@@ -44,8 +44,7 @@ impl<'t> View<'t> {
         }
     }
 
-    /// A folded multiplication by a secret odd number: upper and lower half both depend on all
-    /// bits of the key.
+    /// Hashes a key by folded multiplication with a secret odd number. Both halves of the result depend on all bits of the key.
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "the halves of the product are folded")]
     pub(super) fn hash(self, key: Key) -> u64 {
@@ -63,8 +62,7 @@ impl<'t> View<'t> {
         self.scale(hash & 0xffff_ffff)
     }
 
-    /// Maps 32 bits evenly onto the lines, of which there are at most 2^28: the result is below
-    /// their number.
+    /// Maps 32 hash bits evenly to a bucket index. There are at most 2^28 buckets.
     #[inline(always)]
     fn scale(self, bits: u64) -> usize {
         ((bits * self.lines.len() as u64) >> 32) as usize

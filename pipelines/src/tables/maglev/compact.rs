@@ -15,9 +15,9 @@ use super::{Permutation, RING_SIZE, SIZE};
 /// The most candidates in a compact table. A lookup takes about ten instructions per candidate.
 const MAX_CANDIDATES: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 5;
-/// With more exceptions, the full table is smaller.
+/// The most exceptions in a compact table; with more, the full table would take less memory.
 const MAX_EXCEPTIONS: usize = RING_SIZE / 2;
-/// Slots whose ranks are computed together, by vector instructions.
+/// The number of slots whose ranks are computed at once, with SIMD instructions.
 const LANES: u32 = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

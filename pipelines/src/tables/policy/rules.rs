@@ -255,7 +255,7 @@ fn kinds(rule: &Rule) -> Vec<(u128, u128)> {
 struct DimensionBuilder {
     chunks: Vec<Chunk>,
     chunk_indices: HashMap<Chunk, u32>,
-    /// Chunks per range.
+    /// The number of bitmap chunks that hold one bit per rule.
     width: usize,
 }
 
@@ -297,7 +297,7 @@ impl DimensionBuilder {
     fn chunk_index(&mut self, chunk: Chunk) -> u32 {
         *self.chunk_indices.entry(chunk).or_insert_with(|| {
             self.chunks.push(chunk);
-            // The index fits: each bitmap comes from a range boundary, and a rule's range has at most four.
+            // The index fits in 32 bits: each bitmap comes from a range boundary, and a rule's range has at most four boundaries.
             u32::try_from(self.chunks.len() - 1).unwrap_or(0)
         })
     }

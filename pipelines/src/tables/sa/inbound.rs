@@ -138,7 +138,7 @@ impl Inbound {
         }
     }
 
-    /// Releases the claim after a failed ICV check, unless an earlier packet was authentic.
+    /// Releases the worker's ownership of the SA after a failed ICV check, unless an earlier packet was authentic.
     #[cold]
     pub(crate) fn release_if_unauthenticated(&self) {
         if self.window.top() == 0 {

@@ -113,7 +113,7 @@ impl Window {
         Ok(())
     }
 
-    /// Clears the blocks after `old` up to `new`, which still describe the ring's previous lap.
+    /// Clears the bitmap blocks after `old` up to `new`, which hold stale bits from before the ring wrapped around.
     #[inline(always)]
     fn clear(&self, old: u64, new: u64) {
         let blocks = (new - old).min(self.blocks.len() as u64);

@@ -1,4 +1,4 @@
-//! Compares two versions of a network's services, for the connections that already exist.
+//! Compares two versions of a network's services, to find the VIPs and backends whose existing connections are affected.
 
 use std::sync::Arc;
 

@@ -91,7 +91,7 @@ fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offlo
     let replies = [(1, reply(SYN | ACK)), (1, reply(ACK)), (1, reply(FIN | ACK))];
     let (packets, mut offloaded) = ([packets, replies].concat(), connected());
     let mut without_offload = with_backends(&[(1, 1)]);
-    // Each digit of the number selects a packet.
+    // Tries every sequence of three packets: each base-6 digit of `number` selects one.
     for number in 0..packets.len().pow(3) {
         let now = without_offload.now().tick();
         without_offload.switch().state().connections.retain(now, |_| false);
@@ -256,7 +256,7 @@ fn a_bad_header_checksum_does_not_reach_a_backend() {
     assert_eq!((outcome.ports().len(), outcome.dropped.len()), (0, 1));
 }
 
-/// A connection to a service, after its handshake.
+/// Creates a switch with flow offload and one established TCP connection to a service.
 fn connected() -> Offloaded {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));

@@ -96,7 +96,7 @@ fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
         // This frees the slots of revoked flows, and lets the other connections expire.
         (0..2).for_each(|_| offloaded.sweep_after(Duration::from_secs(20_000)));
     }
-    // Weights alone revoke nothing, and every other kind of change must have been put to the test.
+    // Every kind of change must have revoked a flow at least once, except a change of weights, which revokes none.
     let mut names = CHANGES.iter().map(|(name, _)| *name).filter(|name| *name != "weights");
     assert_eq!(names.find(|name| !effective_changes.contains(name)), None);
 }

@@ -59,8 +59,8 @@ fn offload_changes_neither_packets_nor_conntrack() {
     assert!(counts.iter().all(|count| *count > 100), "fast path and cache: {counts:?}");
 }
 
-/// A bench with large conntrack tables. Which ended entry a new one overwrites depends on their slots, which a
-/// restart changes.
+/// A test switch whose conntrack tables are large enough that ended entries are not overwritten, since a restart changes which ones would
+/// be.
 fn bench() -> Bench {
     let table = |seed| Arc::new(Table::new(SharedLines::heap(lines_for(1 << 14)), seed));
     let mut bench = Bench::with(route);
@@ -123,7 +123,7 @@ impl SwitchPair {
     fn send(&mut self, port: u16, mut frame: Vec<u8>, class: u8) -> Result<Outcome, String> {
         set_class(&mut frame, class);
         let expected = self.plain.send(port, &frame);
-        // Port 2 has no program.
+        // Only ports 0 and 1 have a tc program.
         let kernel_frame = (port < 2).then(|| self.offloaded.run(port, &frame)).flatten();
         let is_same = match &kernel_frame {
             Some(sent) => matches!(&expected.out[..], [(_, only, _)] if only == sent),

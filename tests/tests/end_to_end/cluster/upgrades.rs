@@ -37,7 +37,7 @@ fn hosts_are_upgraded_one_by_one() {
     bed.transfer(Family::V4);
 }
 
-/// The new process learns the cluster's networks one at a time.
+/// After the restart, the new process learns the cluster's networks one at a time; none may lose packets meanwhile.
 #[test]
 fn a_hot_restart_loses_no_packet_in_any_cluster_network() {
     let plan = Plan { has_open: true, ..overlay_hosts(&[1, 1]) };

@@ -4,7 +4,7 @@ use super::*;
 
 const ROLLBACK_MESSAGE: &str = "its state directory was rolled back";
 
-/// Runs `change`, and then restarts the hosts together with their state directories from before.
+/// Saves the hosts' state directories, runs `change`, and then restarts the hosts together from the saved copies.
 fn roll_back<T>(hosts: &[&Machine], change: impl FnOnce() -> T) -> T {
     let while_stopped = |line: String| {
         for host in hosts {
@@ -30,7 +30,7 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
     deploy_service(&bed, &["worker"]);
     let new_subnets = roll_back(&[a], || {
         let new_subnets = create_networks(b, "later");
-        // The creating host lists a new network before it has stored the managers' state that contains the network.
+        // Waits until the state file has the new network: the creating host lists a network before it has saved the cluster state.
         b.retry(&format!("grep later-2 {STATE_DIRECTORY}/cluster.json"));
         new_subnets
     });
@@ -118,7 +118,7 @@ fn a_cloned_state_directory_does_not_displace_the_running_member() {
     assert_eq!(member_ip(), "192.0.2.12");
     wait_for_backends(a, 2);
 
-    // While the original is off, a copy looks like a host that has moved. The host that starts later is rejected.
+    // While the original host is down, its clone looks like the same host at a new address. Whichever starts second is rejected.
     b.signal("heddle", "TERM");
     copy_state();
     clone.start_heddle();

@@ -24,8 +24,8 @@ fn start<const N: usize>() -> Testbed<Lan<N>> {
     bed
 }
 
-/// Forms a cluster of the first hosts, with these roles after the first manager. Each has a web
-/// server in the encrypted network `web`, behind a service of the last one.
+/// Forms a cluster in which the first host is a manager and the next hosts have `roles`. Each runs a web server in the encrypted network
+/// `web`, behind a service that the last host creates.
 fn deploy_service<const N: usize>(bed: &Testbed<Lan<N>>, roles: &[&str]) {
     let hosts = &bed.hosts[..=roles.len()];
     hosts[0].run("heddle cluster init");

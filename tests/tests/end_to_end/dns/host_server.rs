@@ -19,8 +19,8 @@ fn start_server(socket: UdpSocket, result: Result<Ipv4Addr, ResponseCode>) -> Re
     })
 }
 
-/// A host whose `resolv.conf` names a server on a neighbour, so that port 53 is free on the host.
-/// That neighbour is the container `resolver`. `a` is in the first network.
+/// Starts a host whose `resolv.conf` names a DNS server in the container `resolver`, so that port 53 stays free on the host. The container
+/// `a` is in the first network.
 fn start(plan: Plan) -> (Host, Repeater<()>) {
     let plan = plan.network("resolvers", "").port("resolver", "");
     let address = plan.address("resolver", Family::V4);
@@ -99,7 +99,7 @@ fn a_published_port_53_is_not_used_as_upstream() {
     let backends = json!([{ "address": backend }]);
     let service = json!({ "name": "dns", "network": "web", "ports": ports, "backends": backends });
     bed.create("services", &service).unwrap();
-    // Once this server is found, heddle has also seen the socket of the published port.
+    // Acts as a barrier: once heddle has discovered this server, it has also seen the published port's socket.
     let _server = start_server(host.bind(&gateway(1).to_string()), Ok(HOST_ANSWER));
     wait_for(bed, Some(HOST_ANSWER));
     let from_host = resolve_udp(bed.host().netns(), gateway(2), NAME).unwrap();

@@ -65,7 +65,7 @@ fn resolve_tcp(stream: &mut TcpStream, name: &str) -> io::Result<Option<String>>
     Ok(address_in(&read_framed(stream)?))
 }
 
-/// Reads a message that follows its length (RFC 1035, 4.2.2).
+/// Reads one length-prefixed DNS message from a TCP stream (RFC 1035, 4.2.2).
 pub(super) fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;

@@ -18,7 +18,7 @@ impl Server {
             sockopt::set_socket_reuseaddr(&socket, reuse).unwrap();
             sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(QUERY_TIMEOUT))
                 .unwrap();
-            // Without `reuse`, heddle must first have closed its end of the last query's connection.
+            // Retries because, without `SO_REUSEADDR`, `bind` fails until heddle has closed its end of the last query's connection.
             eventually("the port is free", || net::bind(&socket, &address).ok());
             socket
         };
@@ -107,7 +107,7 @@ fn the_dns_socket_redirect_is_removed_with_the_endpoint() {
     server.0.recv(&mut [0; 512]).unwrap();
 }
 
-/// The kernel refuses a 65th program in a namespace, which stands in for a kernel without support.
+/// Simulates a kernel without `sk_lookup` by filling the namespace's limit of 64 attached programs.
 #[test]
 fn without_sk_lookup_heddle_binds_port_53() {
     let mut bed = Testbed::prepare(Plan::pair(""));

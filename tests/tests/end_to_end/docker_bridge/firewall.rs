@@ -1,4 +1,4 @@
-//! Seeded firewall rule sets allow the same connections with both drivers.
+//! Randomly generated firewall rule sets must allow the same connections with heddle's driver as with Docker's bridge driver.
 
 use tests::prelude::*;
 
@@ -74,7 +74,7 @@ enum Hook {
     Output,
 }
 
-/// A rule for TCP or UDP in both IP versions. Other protocols would include neighbour discovery.
+/// A firewall rule for TCP or UDP in both IP versions. Rules for other protocols are avoided, as they could block neighbour discovery.
 struct Rule {
     hook: Hook,
     protocol: &'static str,

@@ -27,7 +27,7 @@ fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
             "bridge.gateway_mode_ipv4=nat-unprotected bridge.gateway_mode_ipv6=routed",
             [HOST[0], inside[1]],
         ),
-        // With the gateway mode `nat`, Docker 28 drops the replies to a container's own address.
+        // Uses the gateway mode `nat-unprotected`, because with `nat` Docker 28 drops replies to an unmasqueraded container address.
         (
             "bridge.enable_ip_masquerade=false bridge.gateway_mode_ipv4=nat-unprotected \
              bridge.gateway_mode_ipv6=nat-unprotected",

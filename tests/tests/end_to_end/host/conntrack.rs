@@ -65,7 +65,7 @@ fn restart_with_idle_connections() -> HostSetup {
                 to.read_exact(&mut [0]).unwrap_or_else(|error| panic!("after {after}: {error}"));
             }
         }
-        // Offloaded flows would hide a lost entry. A trace revokes them.
+        // Starts a trace, which removes offloaded flows; those would keep working even if a conntrack entry were lost.
         let trace = KillOnDrop(setup.bed.command("trace").stdout(Stdio::null()).spawn().unwrap());
         setup.bed.wait_for_workers("tracing", true);
         wait_until("the flows leave the kernel", || setup.bed.show("flows")["total"] == 0);
@@ -116,7 +116,7 @@ fn high_ports_of_the_gateway_address_reach_the_host_if_no_health_checks_run() {
     setup.netns("a").connect_tcp((address(1, 1)[0], PORT), TIMEOUT).unwrap();
 }
 
-/// A packet socket's header cannot describe these offloads, so such packets would be lost.
+/// A packet socket's virtio-net header cannot describe tunnel or SCTP offloads, so packets that use them would be lost.
 #[test]
 fn tunnel_and_sctp_offloads_are_disabled_in_containers() {
     let setup = HostSetup::start(plan("", &["b"], "").host("offload = \"off\""));

@@ -166,7 +166,7 @@ fn has_tables<const N: usize>(setup: &HostSetup, names: [&str; N]) -> [bool; N] 
     names.map(|name| tables.contains(&format!("table inet {name}\n")))
 }
 
-/// Everything on the host that heddle changes. The flag `linkdown` follows the carrier with a delay.
+/// A snapshot of all host settings that heddle changes. It omits the route flag `linkdown`, which lags behind the carrier.
 fn configuration(setup: &HostSetup) -> Vec<String> {
     let script = "cd /proc/sys/net
         grep . ipv4/ip_forward ipv4/conf/*/forwarding ipv4/conf/*/route_localnet

@@ -47,7 +47,7 @@ fn multicast_passes_between_the_host_and_a_container() {
     });
 }
 
-/// A member of an mDNS group that does not receive its own datagrams, and the group's socket address.
+/// Joins an mDNS group with multicast loopback disabled. Returns the socket and the group's socket address.
 fn join(
     setup: &HostSetup,
     namespace: &str,
@@ -75,7 +75,7 @@ fn join(
     (socket, address)
 }
 
-/// OpenVPN adds two halves of the default route, and wg-quick a table with a rule that suppresses only the default.
+/// Mimics VPN routing: OpenVPN adds two /1 routes, and wg-quick adds a routing table and a rule that suppresses only the default route.
 #[test]
 fn the_longest_prefix_wins_beside_the_routes_of_a_vpn() {
     let mut setup = HostSetup::prepare(Plan::pair(""));

@@ -14,7 +14,7 @@ pub(super) struct Probe {
     client: &'static str,
     destination: Addresses,
     port: u16,
-    /// Zero lets the kernel choose.
+    /// The client's source port. Zero lets the kernel choose one.
     source_port: u16,
     family: Option<Family>,
     transport: Option<Transport>,
@@ -54,12 +54,12 @@ pub(super) fn probe(client: &'static str, destination: Addresses, port: u16) -> 
     Probe { client, destination, port, source_port: 0, family, transport, expected }
 }
 
-/// A container reaches the neighbour, which sees the host's address.
+/// A probe from a container to the external host, which must see the host's address as the source.
 pub(super) fn egress(container: &'static str) -> Probe {
     probe(container, OUTSIDE, PORT).reaches("outside", Source::Address(HOST))
 }
 
-/// The neighbour reaches `a` at a published port, and `a` sees its address.
+/// A probe from the external host to a published port of container `a`, which must see the client's real address.
 pub(super) fn published(port: u16) -> Probe {
     probe("outside", HOST, port).reaches("a", Source::Address(OUTSIDE))
 }
@@ -243,6 +243,6 @@ const BLOCKED: &str = "blocked";
 
 /// How long one attempt waits for a reply that is expected.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a probe waits for a reply that must not come. A busy machine cannot make that fail.
+/// How long a probe waits to confirm that no reply comes. It can be short, because a slow machine cannot cause a false failure.
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(400);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

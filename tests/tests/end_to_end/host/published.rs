@@ -154,7 +154,7 @@ fn the_proxy_serves_every_port_of_a_long_range() {
     setup.run("host", "nft list ruleset | unshare --net nft -f -");
 }
 
-/// A reply of the proxy would leave a conntrack entry without NAT for as long as the flow lasts.
+/// If the userspace proxy replied first, the flow would keep a conntrack entry without NAT for its whole lifetime.
 #[test]
 fn a_busy_udp_client_keeps_its_address_when_its_port_is_published() {
     let mut setup = HostSetup::start(Plan::pair(""));
@@ -231,7 +231,7 @@ fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
     assert!(bytes < 50_000_000, "{bytes} more bytes of resident memory");
 }
 
-/// Checks both ends of a range, and the ports beside them, at which the container also listens.
+/// Checks the first and last port of a range, and the ports just outside it, on which the container also listens.
 fn check_range(setup: &mut HostSetup, range: &PublishedPorts) {
     let (first, last) = (*range.ports.start(), *range.ports.end());
     let ports = [("before", first - 1), ("first", first), ("last", last), ("after", last + 1)];
@@ -269,8 +269,8 @@ fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
     relay
 }
 
-/// Two processes that copy packets between a TUN device of the host and one of the neighbour. socat
-/// exits if it writes to a device that is down, so each creates its device up and in place.
+/// Starts two socat processes that relay packets between a TUN device on the host and one on the external host. socat exits if it writes to
+/// a device that is down, so each creates its device already up and in its final namespace.
 fn start_relay(setup: &HostSetup, host_device: &str, peer_device: &str) -> [KillOnDrop; 2] {
     let (host_end, peer_end) = UnixDatagram::pair().unwrap();
     let ends = [("host", host_device, host_end), ("outside", peer_device, peer_end)];

@@ -39,7 +39,7 @@ pub(super) struct HostSetup {
 /// TCP and UDP ports of the host that are forwarded to a container.
 pub(super) struct PublishedPorts {
     pub(super) backend: &'static str,
-    /// `None` is every address of both IP versions.
+    /// The host address to publish on. `None` means all IPv4 and IPv6 addresses.
     pub(super) address: Option<IpAddr>,
     pub(super) ports: RangeInclusive<u16>,
     /// The container's port for the first of `ports`.
@@ -126,7 +126,7 @@ impl HostSetup {
         }
     }
 
-    /// Runs the probes, and panics with all whose outcome is not the expected one.
+    /// Runs the probes, and panics with a list of those whose outcome differs from the expected one.
     #[track_caller]
     pub(super) fn check(&mut self, probes: &[Probe]) {
         let mut faults = Vec::new();

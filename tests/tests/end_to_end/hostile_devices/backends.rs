@@ -62,7 +62,7 @@ pub(crate) trait Backend: Sized {
     /// Makes the port read the kernel's drop counter, which it does only periodically.
     fn trigger_counter_read(&self, _socket: &OwnedFd) {}
 
-    /// The number of frames that `flush` has written.
+    /// The number of extra frames that `trigger_counter_read` has sent.
     fn trigger_frames(&self) -> u64 {
         0
     }
@@ -121,7 +121,7 @@ impl Backend for VethPacket {
         tagged && frame.len() < 20
     }
 
-    /// The port reads the counter once per several received frames.
+    /// Sends one extra frame, because the port reads the kernel's drop counter only once per several received frames.
     fn trigger_counter_read(&self, socket: &OwnedFd) {
         // An empty virtio-net header, and a frame of zeros.
         let frame = [0; 10 + 60];

@@ -136,7 +136,7 @@ impl<E: Backend> Harness<E> {
     }
 }
 
-/// Makes a frame enter by a port without anti-spoofing, addressed to the endpoint of the device.
+/// Redirects a frame so that it enters at a port without anti-spoofing and is addressed to the endpoint on the device under test.
 fn addressed_to_device(mut input: InputFrame) -> InputFrame {
     if let Some(destination) = input.frame.get_mut(..6) {
         destination.copy_from_slice(&[2, 0, 0, 0, 9, 0]);

@@ -110,7 +110,8 @@ fn external_clients(workload: &Workload, family: Family) {
     }
 }
 
-/// A UDP flow leaves a removed backend, a TCP connection stays, and a terminating backend is the last resort.
+/// Checks backend changes: a UDP flow moves off a removed backend, a TCP connection stays on it, and a terminating backend is used only if
+/// no other is left.
 pub(super) fn check_changes(workload: &mut Workload) {
     let families = workload.nodes.settings.families;
     workload.select("moving", Far);
@@ -201,7 +202,7 @@ fn assert_reaches(client: &impl Namespace, server: (IpAddr, u16), pod: Pod) {
     assert_eq!(greeting(client, server).0, pod as usize, "{server:?}");
 }
 
-/// The servers that answer many connections.
+/// The IDs of the backends that serve a sample of connections to `server`.
 fn backends(client: &Netns, server: (IpAddr, u16)) -> BTreeSet<usize> {
     (0..SAMPLES).map(|_| tcp_greeting(client, server).0).collect()
 }

@@ -35,7 +35,7 @@ pub(super) enum PodNetwork {
 pub(super) struct Settings {
     pub(super) network: PodNetwork,
     pub(super) proxy_mode: &'static str,
-    /// IPv4, and with dual stack IPv6.
+    /// The IP versions in use: IPv4, plus IPv6 in a dual-stack cluster.
     pub(super) families: &'static [Family],
 }
 
@@ -57,7 +57,7 @@ pub(super) fn lan_address(number: usize, family: Family) -> IpAddr {
     format!("{prefix}{number}").parse().unwrap()
 }
 
-/// Polls slowly, since an attempt costs the API server's time.
+/// Polls at a long interval, because each attempt puts load on the API server.
 #[track_caller]
 pub(super) fn poll_until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     within(what, KUBERNETES_TIMEOUT, || {
@@ -73,7 +73,7 @@ impl Nodes {
     pub(super) fn start(settings: Settings) -> Self {
         let bed = Testbed::empty();
         let outside = bed.add_namespace("outside");
-        // Without an address of its own, a bridge takes that of a port, which changes when a node reboots.
+        // The bridge gets a fixed MAC address. Otherwise it would inherit a port's, which changes when a node reboots.
         outside.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up address 02:00:00:00:00:01 type bridge
             ip address add 192.0.2.1/24 dev lan && ip address add 2001:db8::1/64 dev lan nodad");
         stdout_of(Command::new("sh").args(["-c", CREATE_CERTIFICATE]).current_dir(bed.directory()));
@@ -172,7 +172,7 @@ impl Nodes {
         ));
     }
 
-    /// An IPv4 and an IPv6 value, as a flag of Kubernetes has them.
+    /// Joins an IPv4 and an IPv6 value into one Kubernetes flag value, omitting an IP version that is not enabled.
     fn join_enabled_families(&self, values: [&str; 2]) -> String {
         values[..self.settings.families.len()].join(",")
     }

@@ -212,8 +212,7 @@ impl Workload {
         self.endpoints_by_service().remove(service).unwrap_or_default()
     }
 
-    /// Waits until kube-proxy has applied all that the API server has. It sees changes in order, so a new service is
-    /// the last.
+    /// Waits until kube-proxy has applied all earlier changes. It applies changes in order, so a newly created service acts as a barrier.
     pub(super) fn wait_for_proxies(&mut self) {
         let name = format!("barrier-{}", self.cluster_ips.len());
         self.nodes.apply(&[service(&name, "near", json!({}))]);

@@ -110,7 +110,7 @@ impl LocalHost {
             "meta l4proto . th dport {{ {ports} }} dnat ip to numgen inc mod {count} map {{ {backends} }}"
         );
         match path {
-            // In the client's namespace, so that backends see the client's address.
+            // The DNAT rule goes into the client's namespace, so that backends see the client's address.
             Path::Vip | Path::BalancedVip => {
                 let rules = format!(
                     "add table inet vip

@@ -38,7 +38,7 @@ pub(super) struct Server {
     directory: TempDir,
 }
 
-/// Starts a program's clients.
+/// The parameters for starting a program's client processes.
 #[derive(Clone, Copy)]
 pub(super) struct Client<'a> {
     pub(super) files: &'a Files,
@@ -50,7 +50,7 @@ pub(super) struct Client<'a> {
 /// A running client. Errors contain what it printed.
 pub(super) struct Session {
     child: Child,
-    /// Its standard output and standard error.
+    /// The client's combined standard output and standard error.
     output: BufReader<PipeReader>,
 }
 
@@ -86,7 +86,7 @@ impl Server {
         server
     }
 
-    /// Starts a DNS forwarder in the place of a client. Returns it with a client of its own.
+    /// Starts a DNS forwarder in the namespace of the client `upstream`. Returns the forwarder and a client that queries it.
     pub(super) fn start_forwarder(upstream: Client<'_>) -> (Self, Client<'_>) {
         let script = include_str!("servers/forwarder.sh");
         let server = Self::spawn(upstream, &format!("FORWARDER_PORT={FORWARDER_PORT}\n{script}"));
@@ -160,7 +160,7 @@ impl<'a> Client<'a> {
 
 impl Session {
     pub(super) fn request(&mut self, request: &str) -> Result<Reply, String> {
-        // This fails if the client has exited. Its output then has the reply or the reason.
+        // A write error is ignored: it means that the client has exited, and its output then contains the reply or the error.
         let _ = self.child.stdin.as_ref().unwrap().write_all(request.as_bytes());
         let mut text = String::new();
         while self.output.read_line(&mut text).map_err(|error| error.to_string())? > 0 {
@@ -171,7 +171,7 @@ impl Session {
         Err(format!("no reply: {}", text.trim()))
     }
 
-    /// Closes its input, and returns the rest of its output if it exits successfully.
+    /// Closes the client's standard input, and returns its remaining output if it exits successfully.
     pub(super) fn finish(mut self) -> Result<Vec<u8>, String> {
         drop(self.child.stdin.take());
         let mut bytes = Vec::new();

@@ -19,10 +19,10 @@ pub(super) enum Program {
 /// How to run a program's server and clients.
 pub(super) struct Spec {
     pub(super) port: u16,
-    /// Creates the files that all servers of a test share.
+    /// A script that creates the files that all servers of a test share.
     pub(super) prepare: Option<&'static str>,
     pub(super) server: &'static str,
-    /// Keeps one connection, and prints a [`Reply`] for each `request` on its input.
+    /// A client script that keeps one connection open, and prints a [`Reply`] for each `request` on its standard input.
     pub(super) session: &'static str,
     pub(super) request: &'static str,
     /// The client for a single request, if that is not `session`.
@@ -36,7 +36,7 @@ pub(super) struct Spec {
 /// A connection as its server sees it. All servers report it in the format of Redis's `CLIENT INFO`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Reply {
-    /// `None` for dnsmasq, which cannot report it.
+    /// The client's address as the server sees it. `None` for dnsmasq, which cannot report it.
     pub(super) client: Option<SocketAddr>,
     pub(super) server: SocketAddr,
 }
@@ -122,7 +122,7 @@ const NGINX: Spec = Spec {
     port: 8080,
     prepare: None,
     server: include_str!("servers/nginx.sh"),
-    // curl reads all its requests before it sends the first.
+    // Uses socat instead of curl, because curl reads all its requests before it sends the first.
     session: "socat - TCP:$ADDRESS:$PORT",
     request: "GET / HTTP/1.1\r\nHost: nginx\r\n\r\n",
     one_shot: Some("curl -q -fsS http://$ADDRESS:$PORT/"),

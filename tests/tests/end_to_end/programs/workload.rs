@@ -16,7 +16,7 @@ const CONNECTIONS: u16 = 47;
 /// The time between the starts of two connections.
 const INTERVAL: Duration = Duration::from_millis(25);
 const POOL_SIZE: u16 = 5;
-/// Longer than the 3 s after which the flows of an idle connection leave the kernel.
+/// How long pooled connections stay idle: longer than the 3 s after which idle offloaded flows are removed from the kernel.
 pub(super) const IDLE_TIME: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -51,14 +51,14 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
 
     streams.extend([egress().unwrap(), published().unwrap()]);
     for [first, second] in &streams {
-        // This is more than fits in either end's TCP window.
+        // Each transfer is larger than either end's TCP window.
         for (from, to) in [(first, second), (second, first)] {
             to.set_read_timeout(Some(TIMEOUT)).unwrap();
             send_verified(from, to, (1 << 20) + 257);
         }
     }
     for (from, to) in [(1, 0), (0, 1)] {
-        // The XDP program redirects the old release's SNAT ports until the old process has exited.
+        // Retries, because the XDP program redirects the old release's SNAT ports until the old process has exited.
         eventually("a datagram", || {
             datagrams[from].send(b"!").unwrap();
             datagrams[to].recv(&mut [0]).ok()

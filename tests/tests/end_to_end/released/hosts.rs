@@ -154,8 +154,8 @@ impl HostPair {
         .map(|(client, server)| open_stream(client, server))
     }
 
-    /// Joins a second host with a token and sends traffic, so that the first host has a sample of every metric. Returns
-    /// the first host's metrics as soon as `missing` accepts them.
+    /// Joins a second host with a token and sends traffic, so that the first host has a sample of every metric. Returns the first host's
+    /// metric names as soon as the given check accepts them.
     pub(crate) fn metrics_in_use(
         &self,
         first: &Host<'_>,
@@ -195,7 +195,7 @@ pub(crate) struct Host<'s> {
     pair: &'s HostPair,
     netns: &'s Netns,
     state: PathBuf,
-    /// The command line stays at the version that the host was started with.
+    /// The binary used for CLI commands. It stays at the version that the host was started with, even after an upgrade.
     client: PathBuf,
 }
 
@@ -349,7 +349,7 @@ fn open_stream(client: &Netns, server: (&str, u16)) -> TcpStream {
     stream
 }
 
-/// Removes all other keys, at every depth.
+/// Removes every key that is not in `keys` from a JSON value, recursively.
 fn retain(value: &mut Value, keys: &[&str]) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| retain(item, keys)),

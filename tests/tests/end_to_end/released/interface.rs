@@ -56,7 +56,7 @@ fn help_entries(help: &str) -> Vec<String> {
     entries
 }
 
-/// `-w VALUE` and `--write VALUE` for `-w, --write <FILE>`.
+/// Expands clap's flag syntax into each spelling: `-w, --write <FILE>` gives `-w VALUE` and `--write VALUE`.
 fn flags(syntax: &str) -> Vec<String> {
     let value = match syntax.find(['<', '[']).map(|index| &syntax[index..=index]) {
         Some("<") => " VALUE",

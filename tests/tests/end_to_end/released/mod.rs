@@ -44,7 +44,7 @@ fn every_command_and_flag_is_offered(release: &Release) {
     assert_names(&names(release, "commands.txt"), &interface::commands(&heddle()));
 }
 
-/// clap rejects an unknown word before it reaches `--help`.
+/// Appending `--help` tests a flag or scenario without running it: clap rejects an unknown argument before it handles `--help`.
 #[test]
 fn hidden_flags_and_lab_scenarios_are_accepted() {
     // The released binary passes this flag to the new process during an upgrade.

@@ -16,7 +16,7 @@ pub(crate) struct Release {
     /// The objects that the first release does not accept, in the order of creation.
     #[serde(default, rename = "object")]
     pub(crate) objects: Vec<Object>,
-    /// The routes of the tables of plugin data that get a record.
+    /// The API routes of the plugin data tables in which the tests create a record.
     #[serde(default)]
     pub(crate) record_tables: Vec<String>,
 }
@@ -42,7 +42,7 @@ impl Release {
 
     /// Panics unless the binary accepts this release's `every-key.toml`.
     pub(crate) fn check_configuration(&self, binary: &Path) {
-        // `check` reads the key files too.
+        // Creates a key file, because `heddle check` also reads the key files that the configuration names.
         let directory = tempfile::tempdir().unwrap();
         let mut key = tempfile::NamedTempFile::new_in(&directory).unwrap();
         key.write_all("67".repeat(36).as_bytes()).unwrap();

@@ -8,8 +8,8 @@ use redb::{
 use super::hosts::{Host, HostPair, Objects, retry};
 use super::*;
 
-/// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name
-/// is taken for a released one that was renamed.
+/// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name is reported as an accidental
+/// rename of a released one.
 const ADDED_NAMES: [&str; 3] = ["cluster-records.json", "host.json", "reserve"];
 /// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
 const NEVER_EMPTY_TABLES: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
@@ -112,7 +112,7 @@ struct Contents {
     files: Names,
     /// The number of rows of each `FILE TABLE`.
     tables: BTreeMap<String, u64>,
-    /// The keys in JSON files. A key that has a default could be renamed without an error.
+    /// The keys in the JSON files. They are compared because renaming a key that has a default would not cause a parse error.
     keys: Names,
 }
 

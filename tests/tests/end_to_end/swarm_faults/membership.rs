@@ -71,7 +71,7 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     let mut scenario = Scenario::start();
     let recoveries = "grep -c 'recovered the cluster as' /var/log/heddle || true";
 
-    // The swarm keeps its quorum, while the cluster has none.
+    // Blocks only the port of heddle's cluster, so that the cluster loses its quorum while the swarm keeps its own.
     let hosts = HOSTS.map(|host| scenario.swarm.host(host));
     hosts.iter().for_each(|host| _ = host.run(&block(7950)));
     hosts[0].retry("heddle cluster status | grep -c dead | grep 2");
@@ -95,7 +95,7 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     surviving_manager.start_docker();
     scenario.wait_for_service(&[0]);
 
-    // Cut off from the new swarm, the old managers continue the old one, which lacks the new port.
+    // Isolates the new swarm. The old managers keep running the old swarm, which lacks the newly published port.
     surviving_manager.run(&block(2377));
     surviving_manager
         .retry("docker service update --detach --no-resolve-image --publish-add 8081:81 frontend");
@@ -193,7 +193,7 @@ fn a_node_behind_nat_uses_the_address_that_the_swarm_advertises() {
     Scenario::deploy(swarm).wait_for_service(&[0, 1]);
 }
 
-/// The command that drops what arrives at a TCP and UDP port from other hosts.
+/// A shell command that drops TCP and UDP packets from other hosts to `port`.
 fn block(port: u16) -> String {
     format!(
         "nft 'table inet f {{ chain in {{ type filter hook input priority 0; \

@@ -22,7 +22,7 @@ const SERVICE: &str = "docker service create --detach --no-resolve-image --name 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     PowerLoss,
-    /// The engine and heddle are stopped first.
+    /// A clean reboot: Docker Engine and heddle are stopped first.
     Reboot,
     /// All hosts lose power.
     ColdStart,

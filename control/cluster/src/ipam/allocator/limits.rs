@@ -52,7 +52,7 @@ impl AllocRequest {
         }
     }
 
-    /// Whether the operation or its result may take many kilobytes.
+    /// Whether the encoded operation or its result may be many kilobytes in size.
     pub fn is_long(&self) -> bool {
         matches!(self, Self::Review | Self::Attend { .. } | Self::CreateNetwork { .. })
     }
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(ports, MAX_PUBLISHED_PORTS);
         let networks: Vec<_> = allocations.networks().collect();
         let json = serde_json::to_vec(&(networks, allocations.publishing()));
-        // The remainder is for more subnets and for the member list.
+        // The last third of the response size is left for additional subnets and for the member list.
         assert!(json.unwrap().len() < MAX_RESPONSE_BYTES * 2 / 3);
     }
 

@@ -45,7 +45,7 @@ fn networks_get_distinct_subnets_and_vnis() {
     assert_eq!(network(&mut ipam, "web", Vec::new()), (4096, vec!["10.0.0.0/24".to_owned()]));
     let subnets = vec![subnet("10.0.2.0/23"), subnet("fd00:9::/64")];
     assert_eq!(network(&mut ipam, "db", subnets).0, 4097);
-    // The second subnet contains an underlay address, and the next two belong to `db`.
+    // The allocator skips 10.0.1.0/24, which contains an underlay address, and 10.0.2.0/23, which belongs to `db`.
     assert_eq!(network(&mut ipam, "cache", Vec::new()).1, ["10.0.4.0/24"]);
     let error = apply(&mut ipam, 2, create("web", Vec::new(), None)).unwrap_err();
     assert_eq!(error, AllocError::Exists("web".to_owned()));

@@ -52,7 +52,7 @@ impl LocalNode {
         Ok(())
     }
 
-    /// Adopts the epoch of another host's recovery. A manager of the old epoch becomes a worker.
+    /// Adopts the new epoch after another host has recovered the cluster. If this host was a manager in the old epoch, it becomes a worker.
     pub(super) async fn reconcile_epoch(&mut self) {
         let (epoch, host) = (self.member_rpc.trust.epoch(), self.host_id());
         if epoch > self.credentials.epoch {
@@ -168,8 +168,8 @@ impl LocalNode {
     }
 }
 
-/// Contacts each member until it has a view of this manager's epoch. The member may be following a
-/// stale manager, be one itself, or not know this host's address.
+/// Announces the recovery epoch to each member until that member has a view from it. A member may still follow a manager of the old epoch,
+/// be such a manager, or not know this host's address.
 async fn announce_epoch(manager: Manager, member_rpc: MemberRpc, id: HostId) {
     let mut hosts_in_new_epoch = BTreeSet::from([id]);
     loop {

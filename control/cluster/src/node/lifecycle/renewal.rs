@@ -46,7 +46,7 @@ impl LocalNode {
         let identity_cert = self_signed_certificate(&self.resources.identity);
         let self_issued =
             issuer.and_then(|manager| manager.issue(identity_cert, current.host).ok());
-        // A manager that is catching up may have an old role or CA in its state.
+        // A manager whose Raft state lags may issue itself a certificate with an outdated role or CA. Such a certificate is discarded.
         let renewed = self_issued
             .filter(|new| new.role == Role::Manager && new.authority == current.authority);
         if let Some(admission) = renewed.filter(|_| is_outdated || self.is_renewal_due()) {
@@ -119,7 +119,8 @@ pub(crate) fn certified_key(
     Ok(certified)
 }
 
-/// The signer of this host's records, with its cluster and identity certificates. Earlier releases read only the former.
+/// Creates the signer of this host's records, with its cluster and identity certificates. Earlier releases read only the cluster
+/// certificate.
 pub(super) fn signer(admission: &Admission, identity: &Identity) -> Result<RecordSigner, Error> {
     let chain = admission.certificate.clone() + &pem(self_signed_certificate(identity));
     Ok(RecordSigner::new(chain, &*identity.certified.key)?)

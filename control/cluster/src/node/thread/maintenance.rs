@@ -1,5 +1,5 @@
-//! The cluster thread's commands beyond [`AdminCommand`](super::AdminCommand), whose variants are
-//! fixed by the first release.
+//! Health, backup, CA rotation and recovery commands. They are not in [`AdminCommand`](super::AdminCommand), because adding variants would
+//! break the released API.
 
 use config::Seed;
 use tokio::sync::oneshot;
@@ -15,7 +15,7 @@ use crate::node::recovery::StagedRecovery;
 type ResultReceiver<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
 
 impl Thread {
-    /// Examines this host's membership, which takes up to three seconds.
+    /// Collects membership diagnostics for `heddle doctor`. Querying the other members takes up to three seconds.
     pub fn health(&self) -> oneshot::Receiver<Health> {
         self.queue(async |event_loop, reply_to| match &event_loop.member {
             Some(member) => {

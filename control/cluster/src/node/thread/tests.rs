@@ -21,7 +21,7 @@ use crate::node::status::MemberRpc;
 use crate::records::{EndpointRecord, Item};
 use crate::testing::{create_network as create, publish, run_local};
 
-/// The timeout of any step. It allows for an election.
+/// The timeout of each test step, long enough for a Raft election.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Host {
@@ -409,7 +409,7 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     }
     second.wait_for_records(3, &records(5000, 2));
     third.wait_until("the others", |host| host.liveness.values().eq([&Liveness::Alive; 2]));
-    // Unauthenticated datagrams are rejected. Those that arrived before this host had the keys count too.
+    // Unauthenticated datagrams are rejected. The counter also includes datagrams that arrived before this host had the gossip keys.
     let rejected_before = third.rejected;
     let non_member_socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in [0, 1, 17, 67, 1_400] {

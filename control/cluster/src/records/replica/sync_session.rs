@@ -29,7 +29,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) trait SyncTransport {
-    /// `None` if the request fails, and `Some(None)` if the long poll times out.
+    /// Sends a long-poll sync request to the peer. Returns `None` if the request fails, and `Some(None)` if the poll times out.
     async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>>;
 }
 
@@ -49,8 +49,8 @@ pub(super) struct SyncSession {
 }
 
 impl SyncSession {
-    /// Builds the next request. A set with a rejected delta is requested in full; after a rejected
-    /// complete set, only a newer one is.
+    /// Builds the next sync request. A set whose delta was rejected is requested in full. A set whose full copy was rejected is requested
+    /// only in a newer version.
     pub(super) fn sync_request(
         &self,
         replica: &ReplicaStore,
@@ -102,7 +102,8 @@ impl SyncSession {
                     tracing::debug!(?source, %error, "record set update rejected");
                     self.known = None;
                     self.rejected.insert(source, is_whole.then_some(version));
-                    // With any other error the set's origin is not authenticated, so the error is not attributed to that host.
+                    // Only `TooLarge` is attributed to the set's originating host: with any other error, the set's origin is not
+                    // authenticated.
                     if matches!(error, SetError::TooLarge) {
                         on_change(source.host);
                     }
@@ -126,7 +127,7 @@ pub(crate) async fn sync_from(
     let (mut session, mut last_comparison) = (SyncSession::default(), Instant::now());
     let mut interval = anti_entropy_interval(replica.peer_count());
     loop {
-        // A set that was rejected is requested again by the next comparison.
+        // A rejected record set is requested again at the next full version comparison, so the shortest interval is used.
         if !session.rejected.is_empty() {
             interval = ANTI_ENTROPY_INTERVAL;
         }

@@ -58,7 +58,7 @@ impl<'a> Link<'a> {
         Self { requester, responder, scope, session: SyncSession::default() }
     }
 
-    /// Passes one request and its response through JSON.
+    /// Performs one sync request and response, both serialized to JSON and parsed again.
     fn round_trip(&self) -> Option<SyncResponse> {
         let [from, to] = [self.requester, self.responder].map(|end| end.state.borrow().scope.host);
         let subscriptions = [0, 2, VNI].map(|vni| (vni, self.scope)).into();
@@ -155,7 +155,7 @@ fn cost_of_a_change_is_independent_of_the_number_of_records() {
                 let item = Item::Endpoint(record(VNI, format!("{number}-new"), 2));
                 costs.extend([change(item.clone(), true).await, change(item, false).await]);
             }
-            // The first change transfers the whole set.
+            // The first measurement is skipped, because that change transfers the whole record set.
             costs.iter().skip(1).sum::<u64>() / 400
         })
     };

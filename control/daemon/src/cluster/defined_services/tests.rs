@@ -84,7 +84,7 @@ fn outdated_service_definition_does_not_make_an_exited_task_a_backend() {
     apply_view(&mut node, &[swarm_service(1, &[(20, "active")])]);
     announce(&mut node, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
     assert_eq!(backends(&node), ["10.9.0.20 draining", "10.9.0.21 active"]);
-    // The engine removes the endpoint some time after the container has exited.
+    // Docker Engine removes a container's endpoint only some time after the container has exited.
     announce(&mut node, &[(20, "s1", EXITED), (21, "s1", "ready")]);
     assert_eq!(backends(&node), ["10.9.0.21 active"]);
 }

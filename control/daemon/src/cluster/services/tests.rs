@@ -36,7 +36,7 @@ fn host(number: u8) -> TestDaemon {
 fn member(number: u8, file: &str) -> TestDaemon {
     let mut node = TestDaemon::new(file);
     let mut view = node.view(&[number, 1, 2, 3, 4]);
-    // Every test daemon has the first host's usual address, which no peer may have.
+    // Host 1 gets a different underlay address, because every test daemon uses its default one, and a peer must not have the local address.
     view.members.get_mut(&HostId(1)).unwrap().underlay = vec![[192, 0, 2, 11].into()];
     node.set_view(view);
     node
@@ -223,7 +223,7 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     assert_eq!(published_records(&second).failing().count(), 0);
 }
 
-/// The first two hosts. The first one's file has a service with a backend on each.
+/// Starts hosts 1 and 2. The configuration file of host 1 defines a service with a backend on each.
 fn hosts_with_configured_service() -> [TestDaemon; 2] {
     let service = "[[service]]\nname = \"web\"\nnetwork = \"far\"\nvip = \"10.9.0.200\"\nports = [80]\n\
                    backends = [{ endpoint = \"web-1\" }, { endpoint = \"web-2\" }]";
@@ -389,7 +389,7 @@ fn remote_port_range_excludes_overlapping_services() {
     let mut range = body("range", 200, 0);
     range["ports"] = json!([{ "target": "80-90", "published": "8080-8090" }]);
     advertise(&mut node, 2, &[range]);
-    // A value of a later version excludes only its own service.
+    // A setting value from a later heddle version excludes only the service that has it.
     let mut newer_body = body("later", 203, 0);
     newer_body["ports"][0]["published"] = json!("eth0:9000");
     advertise(&mut node, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), newer_body]);
@@ -483,7 +483,7 @@ fn apply_event(node: &mut TestDaemon, remote_records: &mut BTreeMap<u64, Records
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Compares the model, the tables and the published records.
+    /// The model, the forwarding tables and the published records must be the same after both kinds of update.
     #[test]
     fn incremental_updates_equal_a_full_resynchronisation(
         batches in prop::collection::vec(prop::collection::vec(event(), 1..4), 1..20),
@@ -492,7 +492,7 @@ proptest! {
         for events in batches {
             events.into_iter().for_each(|event| apply_event(&mut node, &mut remote_records, event));
             node.daemon.follow_cluster(remote_records.iter().map(|(host, records)| records_event(*host, records)));
-            // Removals may have resolved conflicts.
+            // Records are applied again, because removals may have resolved conflicts.
             (0..2).for_each(|_| node.daemon.cluster.apply_records(&mut node.daemon.local));
             published_records(&node);
             let old_model = node.applied().clone();

@@ -148,14 +148,14 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
     let output_of = |port: &str| -> Vec<Vec<u8>> {
         replay.output_of(port).into_iter().map(|(_, frame)| frame).collect()
     };
-    // An access port never gets its network's tag.
+    // Frames leave an access port without the network's VLAN tag.
     let nested = in_vlan(7, &udp_frame(VLAN10_MAC, BCAST));
     let untagged = [udp_frame(UNTAGGED, BCAST), udp_frame(UNTAGGED, H), udp_frame(UNTAGGED, H)];
     assert_eq!(output_of("h")[..3], untagged);
     assert_eq!(output_of("h")[3..], [in_vlan(7, &udp_frame(UNTAGGED, BCAST))]);
     assert_eq!(output_of("a"), [udp_frame(VLAN10_MAC, A), nested.clone(), udp_frame(VM, A)]);
     assert_eq!(output_of("b"), [nested.clone(), udp_frame(A, BCAST)]);
-    // A trunk gets the original tags, and the native VLAN untagged.
+    // Frames leave a trunk port with their original tags, and untagged in the native VLAN.
     let service = tagged(SERVICE_TPID, 3, 20, &udp_frame(VLAN20_MAC, BCAST));
     let to_trunk = [
         udp_frame(UNTAGGED, BCAST),
@@ -167,7 +167,7 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
     assert_eq!(output_of("vm")[4..], [in_vlan(10, &udp_frame(A, VM))]);
     assert_eq!(output_of("router")[..4], to_trunk);
     assert_eq!(output_of("router")[4..], [in_vlan(20, &udp_frame(VM, VLAN10_MAC))]);
-    // The frames that return to the parent.
+    // The frames that are transmitted on the parent device.
     let to_parent = output_of("eth1");
     for reply in &to_parent[..2] {
         assert_eq!((&reply[..6], &reply[6..12]), (&UNTAGGED[..], &HEDDLE_MAC[..]));

@@ -90,7 +90,7 @@ fn parse_rule(options: &[String], version: Version, chains: &BTreeMap<String, Ch
         let is_value = |word: &&str| option == "--comment" || !word.starts_with(['-', '!']);
         let value = words.next_if(is_value).unwrap_or_default();
         match option {
-            // The remaining options are the target's.
+            // The options after `-j` belong to the target, so they are ignored.
             "-j" => return Rule { action: target(value, chains), ..rule },
             "-g" => return Rule { action: Action::Goto(value.to_owned()), ..rule },
             "--comment" => rule.comment = Some(value.to_owned()),
@@ -182,7 +182,7 @@ fn tcp_flags(list: &str) -> u8 {
     flags.filter(|(_, name)| list.contains(name)).map(|(bit, _)| 1 << bit).sum()
 }
 
-/// The bit of a state; 0 for the states that no evaluated packet has.
+/// The bit for a conntrack state name; 0 for states that no simulated packet has.
 fn state_bit(name: &str) -> u32 {
     match name {
         "NEW" => packet::NEW,

@@ -32,7 +32,7 @@ pub(super) fn elements(chain: &ChainId, set: &str) -> Option<Vec<Element>> {
     Some(bounds.iter().enumerate().filter(|(_, bound)| bound.is_start).map(element).collect())
 }
 
-/// A key as the kernel stores it. An interval is its first key and the key after its last.
+/// One boundary of a set interval. The kernel stores an interval as its first key and the key after its last.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Bound {
     key: Vec<u8>,

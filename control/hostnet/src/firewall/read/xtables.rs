@@ -26,7 +26,7 @@ pub(super) fn target(name: &str) -> Action {
     }
 }
 
-/// The destination has one of these route types; bit `n` is for `RTN_*` number `n`.
+/// A condition on the destination's route type. Bit `n` of `types` selects the `RTN_*` type with number `n`.
 pub(super) fn destination_type(types: u16) -> Condition {
     let route_types = [UNICAST, LOCAL].into_iter().filter(|kind| types & 1 << kind != 0);
     let ranges = route_types.map(|kind| kind.to_ne_bytes().to_vec()..=kind.to_ne_bytes().to_vec());
@@ -67,7 +67,7 @@ fn conditions(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Cond
         ("state", 0) => Condition::any_bit(Field::State, info.u32_at(0)?),
         ("conntrack", 2 | 3) => conntrack(info)?,
         ("icmp" | "icmp6", 0) => icmp_type(info.u8_at(0)?).negated_if(info.u8_at(3)? & 1 != 0),
-        // Only the destination's type, and only `XT_ADDRTYPE_INVERT_DEST` among the flags.
+        // An `addrtype` match is supported only if it tests the destination and has no flag other than `XT_ADDRTYPE_INVERT_DEST`.
         ("addrtype", 1) if info.u16_at(0)? == 0 && info.u32_at(4)? & !2 == 0 => {
             destination_type(info.u16_at(2)?).negated_if(info.u32_at(4)? != 0)
         }
@@ -102,7 +102,7 @@ fn ports(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Condition>> {
     Some(vec![side(0, 1)?, side(2, 2)?])
 }
 
-/// `struct xt_multiport_v1`: side, count, 15 ports, 15 flags that mark the start of a range, invert.
+/// Decodes `struct xt_multiport_v1`: direction, port count, 15 ports, 15 flags that mark the start of a range, invert flag.
 fn multiport(info: MatchData<'_>) -> Option<Condition> {
     let offset = *[0, 2].get(usize::from(info.u8_at(0)?))?;
     let (mut ranges, mut index) = (Vec::new(), 0);
@@ -114,7 +114,7 @@ fn multiport(info: MatchData<'_>) -> Option<Condition> {
     Some(Condition::ports(offset, ranges).negated_if(info.u8_at(47)? != 0))
 }
 
-/// `struct xt_conntrack_mtinfo2` and `3`, if only the state is tested.
+/// Decodes `struct xt_conntrack_mtinfo2` or `xt_conntrack_mtinfo3`; `None` if it tests more than the conntrack state.
 fn conntrack(info: MatchData<'_>) -> Option<Condition> {
     const STATE_FLAG: u16 = 1;
     const ALIAS_FLAG: u16 = 1 << 13;

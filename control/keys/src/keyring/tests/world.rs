@@ -71,7 +71,7 @@ struct Connection {
 impl Node {
     fn new(host: usize, boot: u32, now: Duration) -> Self {
         let mut state = (u64::from(boot) << 8 | host as u64) + 1;
-        // Few distinct values, so that SPIs collide between hosts and over time.
+        // The generator yields few distinct values, so that SPIs collide between hosts and over time.
         let random =
             Box::new(move || 4_300_000 * u32::try_from(xorshift(&mut state) % 997).unwrap());
         let mut keyring =
@@ -258,7 +258,7 @@ impl World {
         }
     }
 
-    /// A host that resumes has a second to notice that its SAs have expired.
+    /// Whether a host has been running for a second since its last suspend, the time it is allowed for noticing that its SAs expired.
     fn is_awake(&self, host: usize) -> bool {
         self.hosts[host].resume_at + Duration::from_secs(1) <= self.now
     }
@@ -335,7 +335,7 @@ fn scenario() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Meanwhile no key may be reused, and no packet may arrive without its SA, except after a restart.
+    /// During the faults no key may be reused, and no packet may arrive before its inbound SA is installed, except after a restart.
     #[test]
     fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in scenario()) {
         let mut world = World::new(seed);

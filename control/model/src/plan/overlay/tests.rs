@@ -125,7 +125,7 @@ fn endpoint_migrating_to_this_host_is_added_before_its_remote_entry_is_removed()
     assert_eq!((endpoint.segment, endpoint.mac), remote.station());
     assert!(!changes.iter().any(Change::is_removal));
 
-    // It can migrate away again, although its address is quarantined here.
+    // The endpoint can migrate back to the peer, although its address is then quarantined on this host.
     assert_eq!(change_kinds(&plan(&next, BASE).changes), "EndpointRemoved PeerChanged RemoteAdded");
 }
 
@@ -244,7 +244,7 @@ fn underlay_address_changes_only_when_a_replacement_is_assigned() {
         (&[][..], "0.0.0.0"),
         (&["192.0.2.11"], "192.0.2.11"),
         (&["2001:db8::11"], "192.0.2.11"),
-        // The address in use is kept, because peers know it.
+        // The current tunnel address is kept, because peers send to it.
         (&["192.0.2.14", "192.0.2.11"], "192.0.2.11"),
         (&["192.0.2.14"], "192.0.2.14"),
     ] {
@@ -359,8 +359,8 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
 }
 
-/// A configuration in which each address from .2 on is unused, local, or on one of two optional
-/// peers, plus some local endpoints with automatic addresses.
+/// Generates a configuration in which each address from 10.0.9.2 upwards is unused, local or on one of two optional peers, and in which
+/// some more local endpoints have automatic addresses.
 fn config_text() -> impl Strategy<Value = String> {
     let locations = prop::collection::vec(0_u8..4, 1..12);
     (locations, 0_u8..4, any::<[bool; 2]>(), 0_u8..8).prop_map(|(locations, automatic, peers, device)| {
@@ -409,8 +409,7 @@ fn apply_change(model: &mut Model, change: &Change) {
 }
 
 proptest! {
-    /// Under any migrations, addresses and IDs are unique, and the changes lead from each model to
-    /// the next.
+    /// After any sequence of migrations, addresses and IDs are unique, and applying a plan's changes to a model gives the next model.
     #[test]
     fn migrations_keep_addresses_and_ids_unique(configs in prop::collection::vec(config_text(), 1..17)) {
         let (mut inventory, mut replayed) = (Inventory::default(), Model::default());

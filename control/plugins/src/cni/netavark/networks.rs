@@ -46,7 +46,7 @@ async fn watch(api: &Path) -> io::Result<()> {
     #[expect(deprecated, reason = "it is sound for an owned descriptor; its successor is unsafe")]
     let events = AsyncFd::new(inotify::init(flags)?)?;
     loop {
-        // The directory may have been deleted, or replaced.
+        // Add the watch again each time, because the directory may have been deleted or replaced.
         _ = inotify::add_watch(&events, NETWORK_DIRECTORY, inotify::WatchFlags::DELETE);
         let Ok(readiness) = timeout(RETRY_INTERVAL, events.readable()).await else { continue };
         readiness?.clear_ready();
@@ -119,7 +119,7 @@ pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
     let networks = client.call(AsyncClient::networks)?;
     let routes = Netlink::open().and_then(|mut netlink| netlink.destinations());
     let routes = routes.map_err(|error| Code::Io.error(error))?.into_iter();
-    // Shorter prefixes are default routes, or the halves of one that a VPN installs.
+    // Ignore prefixes shorter than /8: they are default routes, or the two /1 routes with which a VPN overrides the default route.
     let routes = routes.filter(|(_, length)| *length >= 8);
     let routes = routes.filter_map(|(address, length)| IpNet::new(address, length).ok());
     let used: Vec<IpNet> = routes.chain(podman_subnets()).collect();
@@ -133,7 +133,7 @@ pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
     subnet.ok_or_else(|| Code::InvalidConfig.error("no subnet is free; name one with --subnet"))
 }
 
-/// The subnets of all of Podman's networks. A bridge without containers has no route.
+/// The subnets in all of Podman's network files. The host's routes are not enough, because a bridge without containers has no route.
 fn podman_subnets() -> impl Iterator<Item = IpNet> {
     let files = fs::read_dir(NETWORK_DIRECTORY).into_iter().flatten().flatten();
     let texts = files.filter_map(|file| fs::read_to_string(file.path()).ok());

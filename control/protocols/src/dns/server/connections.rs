@@ -33,8 +33,8 @@ impl ClientConnection {
 }
 
 impl Drop for ClientConnection {
-    /// The end that closes first stays in TIME_WAIT. Here that would keep a server in the container
-    /// from binding port 53 for a minute, unless it sets `SO_REUSEADDR`.
+    /// Resets the connection unless the client closed it first. A normal close would leave the socket in TIME_WAIT, which keeps a server in
+    /// the container from binding port 53 for a minute unless it sets `SO_REUSEADDR`.
     fn drop(&mut self) {
         if !self.connection.has_eof {
             self.connection.reset_on_close();

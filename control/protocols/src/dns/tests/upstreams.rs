@@ -15,7 +15,7 @@ use crate::dns::UpstreamOutcome::{Over, Simpler, Strange, Truncated, Useless};
 const SECOND: Duration = Duration::from_secs(1);
 const NAME: &str = "a.example.";
 
-/// A forwarder whose first query, for [`NAME`] and waiter 1 of client 1, began at time zero.
+/// Test fixture: a forwarder with one query for [`NAME`] in flight, submitted by client 1 at time zero.
 struct Lookup {
     forwarder: Forwarder<u32, u32>,
     upstreams: u8,
@@ -29,7 +29,7 @@ impl Lookup {
         lookup
     }
 
-    /// Submits a query, whose client is also its waiter. Each upstream gets another transaction ID.
+    /// Submits a query, using `client` as both the client key and the waiter. Each upstream gets a different transaction ID.
     fn ask(&mut self, name: &str, client: u32) -> QueryOutcome<u32> {
         let (key, request, mut ids) =
             (key(name, self.upstreams), request(name, RecordType::A), 1..);

@@ -18,7 +18,7 @@ use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 use crate::udp;
 
 impl Network {
-    /// The client and the gateway address of a frame to port 53, if DNS is served.
+    /// The client's and the gateway's socket addresses, if the frame is for port 53 of a gateway and the DNS server is enabled.
     pub(super) fn dns_sockets(
         &self,
         info: &FrameInfo<'_>,
@@ -55,7 +55,7 @@ impl Network {
         Some(())
     }
 
-    /// Whether a query arrived in this network, and not in an earlier one with the same port.
+    /// Whether the client's query arrived in this network, and not in a removed network that had the same port ID.
     pub(in crate::host_stack) fn is_origin_of(&self, client: &GatewayClient) -> bool {
         self.number == client.network
     }

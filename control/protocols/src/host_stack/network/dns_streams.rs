@@ -21,8 +21,8 @@ use crate::dns::{FrameDecoder, framed};
 /// The limits on connections: per network, and per MAC address, since a client can have many IP
 /// addresses.
 const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { total: 128, per_client: 32 };
-/// Unanswered queries at which a connection is no longer read. All connections of one client
-/// together can then fill only half of the ring to the DNS thread.
+/// The maximum number of unanswered queries per connection; reading pauses at this limit. All connections of one client together can then
+/// fill only half of the ring to the DNS thread.
 const MAX_PIPELINED: usize = 16;
 /// Time allowed for the next complete query, or for progress in sending a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -24,9 +24,8 @@ use crate::host_stack::quota::HOST_STACK_LIMIT;
 /// Limit on concurrent probes, and separately on connections that are closing. Further probes wait.
 const MAX_OPEN_PROBES: usize = 128;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of probe source ports, taken from the start of [`SNAT_PORTS`]. It is prime, so that a backend
-/// sees every port before one repeats, however many backends are probed in turn: it may still have
-/// state for the earlier connection.
+/// The number of source ports for health checks, taken from the start of [`SNAT_PORTS`]. It is prime so that, for any number of backends,
+/// each backend sees every port before one repeats; a backend may still have state for the earlier connection.
 const SOURCE_PORT_COUNT: u16 = 4_093;
 /// The bytes of an HTTP response that are read: `HTTP/1.1 200`.
 const STATUS_LINE_LEN: usize = 12;
@@ -93,7 +92,7 @@ impl Network {
     /// Takes over the health checks of the network's previous configuration.
     pub(in crate::host_stack) fn inherit_from(&mut self, before: Self) {
         self.number = before.number;
-        // The open probes' sockets belonged to the previous stack.
+        // Discard the open probes, because their sockets belonged to the previous TCP/IP stack.
         self.probes = Probes { open: Vec::new(), ..before.probes };
     }
 
@@ -343,7 +342,7 @@ impl Probe {
 impl PuntLoad {
     fn of(counters: &Counters) -> Self {
         let dropped_count = counters.drops.of(PUNT_LIMIT).read();
-        // DNS queries have their own rate limit.
+        // Leave out DNS queries, which have a separate rate limit.
         let received = counters.received.read().saturating_sub(counters.questions.read());
         Self { received, refused: dropped_count }
     }

@@ -116,7 +116,7 @@ fn gso_packet_is_segmented_and_each_segment_within_the_quota_gets_rst() {
     assert_eq!(rig.count_replies(&frame, offload), 4);
     assert_eq!(rig.count_replies(&frame, Offload { gso: Gso::Udp, ..offload }), 0);
     assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
-    // One-byte segments stop at the quota.
+    // A GSO packet with one-byte segments gets replies only up to the TCP rate limit.
     let (mut rig, frame) = (Rig::new(), frames::data_segment(&[9; 60_000]));
     assert_eq!(rig.count_replies(&frame, Offload { gso_size: 1, ..offload }), 200);
     assert_eq!(rig.dropped(drops::PUNT_LIMIT), 1);

@@ -58,7 +58,7 @@ impl Simulation {
     fn apply(&mut self, event: Event) {
         match event {
             Event::Set(id, to) => {
-                // One peer per address.
+                // Ignore the event if another peer already has this address.
                 let (id, to) = (PortId(id), ip(to));
                 if self.peers.iter().all(|(peer, address)| *peer == id || *address != to) {
                     if self.peers.insert(id, to) != Some(to) {
@@ -132,7 +132,7 @@ proptest! {
             fresh_resolver.set(*id, *address);
         }
         let mut expected: BTreeMap<_, _> = fresh_resolver.tend(&mut kernel).unwrap().into_iter().collect();
-        // A fresh resolver has not yet seen a neighbour fail.
+        // A fresh resolver reports a failed neighbour as pending, because it has not seen the failure.
         for (id, route) in &mut expected {
             if let (Err(NextHopError::Pending(address)), Some(Err(NextHopError::Silent(silent)))) =
                 (&*route, simulation.reported_routes.get(id)) && address == silent

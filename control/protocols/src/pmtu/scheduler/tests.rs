@@ -74,7 +74,7 @@ fn two_thousand_peers_share_a_thousand_probes_per_second() {
     assert!(changes.iter().all(|change| (change.mtu, change.state) == (1500, State::Complete)));
     for _ in 0..20 {
         let sent_count = sim.run(Duration::from_secs(1), 1500);
-        // Intervals are up to an eighth shorter.
+        // Jitter shortens the confirmation intervals by up to an eighth.
         assert!((900..=1200).contains(&sent_count), "{sent_count} in a second");
     }
     assert!(sim.changes().is_empty());

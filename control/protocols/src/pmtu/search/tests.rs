@@ -137,7 +137,7 @@ fn device_mtu_is_confirmed_with_two_probes() {
     assert_eq!(sim.search.counts().sent, 2);
     assert_eq!(sim.search.confirmed(), Some(sim.now));
     assert_eq!(sim.search.round_trip(), Some(ROUND_TRIP));
-    // After that, one probe per confirmation interval.
+    // Once the search is complete, one probe is sent per confirmation interval.
     let sent_count = sim.run(Duration::from_secs(150));
     assert!((100..=115).contains(&sent_count), "{sent_count}");
 }

@@ -74,7 +74,7 @@ impl QueueBinder<'_> {
         let (first_index, open) = (sockets.queues.len(), &open);
         let result = (0..self.queues.max(1)).try_for_each(|number| {
             let settings = settings(self.request, self.link, number, self.depth);
-            // A mutable reference is `Send`; the rings are not `Sync`.
+            // Borrow mutably to pass the socket to the namespace's thread: its rings are not `Sync`, so only `&mut` is `Send`.
             let sibling = sockets.queues.get_mut(first_index);
             let bind = move || match &sibling {
                 Some(sibling) => sibling.open_sibling(settings),
@@ -119,7 +119,7 @@ pub(super) fn settings(
     af_xdp::Settings { port: request.port, queue, frames, peer }
 }
 
-/// The kernel releases a queue some time after its socket was closed, or its process was killed.
+/// Retries `open` while the queue is busy: the kernel releases it only some time after its socket was closed or its process killed.
 fn retry_while_busy<T>(open: impl Fn() -> Result<T, af_xdp::Error>) -> Result<T, af_xdp::Error> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {

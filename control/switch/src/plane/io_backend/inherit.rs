@@ -192,8 +192,7 @@ fn queue(
         return Some(Box::new(udp::both(pair)));
     }
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
-    // The filter passes every frame while the device has no offloaded flows, so the old process is
-    // not affected.
+    // Attaching the socket filter does not affect the old process: it passes every frame while the device has no offloaded flows.
     if let Some(filter) = offload_filter(request) {
         sockopt::attach_program(&socket, filter).ok()?;
     }

@@ -38,10 +38,10 @@ impl AttachedProgram {
             rules.iter().try_for_each(|rules| program.check_rules(rules))?;
             let adopted = program.has_earlier() || !inherited.is_empty();
             if adopted {
-                // This version's program may have a different socket map.
+                // Register the inherited sockets again, since this version's XDP program may use a different socket map.
                 activate(&mut program, inherited, rules)?;
             }
-            // heddle's own veths need no change: VLAN offload is off at the container's end, so tags are already in the frame.
+            // heddle's own veths can keep VLAN stripping: VLAN offload is off at the container's end, so tags are already in the frame.
             let mut off = (!is_own_device)
                 .then(|| DisabledOffloads::disable_vlan_stripping(link, adopted))
                 .transpose()?;
@@ -70,13 +70,13 @@ fn attach(
     off: Option<&mut DisabledOffloads>,
 ) -> Result<(xdp::Mode, Option<String>), IoBackendError> {
     if allows_skb && program.has_earlier() {
-        // Changing the mode would leave the device without a program for a moment.
+        // Keep the adopted program's attach mode: changing it would briefly leave the device without an XDP program.
         let mode = program.attach(None)?.mode;
         let refusal = "the previous process attached the program in skb mode".to_owned();
         return Ok((mode, (mode != xdp::Mode::Driver).then_some(refusal)));
     }
     let mut outcome = program.attach(Some(xdp::Mode::Driver));
-    // mlx5 and gve refuse while LRO or hardware GRO is on. Other drivers toggle these themselves.
+    // mlx5 and gve refuse native XDP while LRO or hardware GRO is on. Other drivers disable these offloads themselves.
     if matches!(outcome, Err(xdp::Error::Attach { .. }))
         && off.map_or(Ok(false), |off| off.disable_merging(link))?
     {

@@ -48,8 +48,8 @@ impl Sockets {
         }
     }
 
-    /// Bundles each worker's sockets. A worker without any has its VXLAN queue closed, so the TAP
-    /// stops using that queue.
+    /// Combines each worker's sockets into one port queue. If a worker has no sockets, its queue of the VXLAN slow-path TAP is closed, so
+    /// that the kernel stops using it.
     pub(super) fn finish(
         self,
         workers: usize,

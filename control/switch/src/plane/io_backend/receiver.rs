@@ -25,7 +25,7 @@ pub struct Receiver {
     /// The queue counts when the sockets were bound.
     pub(super) queues: Queues,
     multi_buffer: bool,
-    /// Why hardware is not in driver mode with zero-copy.
+    /// Why a hardware device does not use native XDP with zero-copy.
     pub(super) refusal: Option<String>,
     /// Whether the XDP program passes unencrypted VXLAN to the kernel's VXLAN device.
     pub(super) passes_vxlan: bool,
@@ -37,7 +37,7 @@ impl Receiver {
         Self { link, vlan, queues, multi_buffer: false, refusal: None, passes_vxlan }
     }
 
-    /// Builds the backend from at least one socket. During a hot restart it has no program yet.
+    /// Builds the AF_XDP backend from one or more sockets. During a hot restart, the XDP program is adopted later.
     pub(super) fn into_backend(
         self,
         sockets: &[AfXdp],
@@ -67,7 +67,7 @@ impl Receiver {
 
     /// Whether the device's queue counts have changed. No netlink message reports that.
     pub(super) fn has_changed_queues(&self, netns: &Netns) -> bool {
-        // A failed query is repeated by the next call.
+        // A failed query counts as no change; the next call repeats it.
         queues(netns, &self.link).is_ok_and(|current| current != self.queues)
     }
 

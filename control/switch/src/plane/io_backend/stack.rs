@@ -45,7 +45,7 @@ impl DeviceStack {
     /// Resolves the lower devices of `link` among all `links` of its namespace.
     pub(super) fn of(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
         let (mut devices, mut vlan) = (Vec::new(), None);
-        // The kernel does not allow cycles.
+        // This traversal terminates, because the kernel does not allow cycles among stacked devices.
         let mut pending_links = vec![link];
         while let Some(device) = pending_links.pop() {
             let lower = lower_devices(device, links)?;

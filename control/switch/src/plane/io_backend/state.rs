@@ -104,7 +104,7 @@ impl IoBackend {
         why
     }
 
-    /// For each of the [parts](Self::parts), why the hardware does not use a faster XDP mode.
+    /// For each device's [backend](Self::parts), why the hardware does not use a faster XDP mode.
     pub(in crate::plane) fn refusals(&self) -> Vec<Option<String>> {
         let refusal = |part: &Self| match (part, part.why()) {
             (Self::Xdp { receiver, .. }, _) => receiver.refusal.clone(),
@@ -149,7 +149,7 @@ impl IoBackend {
     pub(in crate::plane) fn stop(self, netns: Option<&Netns>) -> Result<(), IoBackendError> {
         match (self, netns) {
             (Self::Xdp { program, off, .. }, Some(netns)) => Ok(netns.run(|| {
-                // Drivers refuse LRO while a program is attached.
+                // Detach the program before restoring offloads: drivers refuse LRO while an XDP program is attached.
                 let result = program.map_or(Ok(()), |(program, _)| program.detach());
                 off.iter().for_each(DisabledOffloads::restore);
                 result

@@ -36,8 +36,8 @@ pub(in crate::plane) fn open_xdp(
         FrameMatch::Macs { .. } => {
             sockets.groups = packet_queues(request, Frames::Groups, 1)?.pop()
         }
-        // If the XDP program passes VXLAN to the kernel, the kernel VXLAN device must exist. With
-        // direct server return, AF_XDP must also send other UDP.
+        // Open the kernel VXLAN device, so that the XDP program can pass VXLAN packets to it. Not with direct server return, where AF_XDP
+        // must also send other UDP.
         FrameMatch::Tunnels(_, tunnels)
             if why == BackendReason::Hardware && !tunnels.direct_return =>
         {
@@ -73,8 +73,8 @@ pub(super) fn remove_previous_program(request: &OpenRequest<'_>) -> Result<(), I
     }
 }
 
-/// The devices that receive a port's frames. Fails if something rules AF_XDP out that can be found
-/// without changing a device: it is in use, or has fixed offloads.
+/// The devices that receive a port's frames. Fails, without changing any device, if AF_XDP is impossible because a device is in use or has
+/// offloads that cannot be turned off.
 pub(in crate::plane) fn receivers(
     request: &OpenRequest<'_>,
 ) -> Result<DeviceStack, IoBackendError> {
@@ -99,7 +99,7 @@ pub(super) fn usable_stack(
     frame_match: &FrameMatch<'_>,
 ) -> Result<DeviceStack, IoBackendError> {
     let stack = DeviceStack::of(link, links)?;
-    // The program would take the frames of LACP and of other VLANs too.
+    // Matching all frames on a lower device would also redirect LACP and the frames of other VLANs.
     if stack.uses_lower_devices && matches!(frame_match, FrameMatch::All(_)) {
         return Err(IoBackendError::Stacked(link.name.clone()));
     }
@@ -112,8 +112,7 @@ fn check_offloads(link: &Link) -> Result<(), IoBackendError> {
     if offloads::fixed_on(link, &TAG_STRIPPING)?.is_some() {
         return Err(IoBackendError::Tags(device));
     }
-    // Check this even if only tunnels are redirected: attaching in skb mode would cause a kernel
-    // warning.
+    // Reject fixed LRO or hardware GRO even if only tunnels are redirected: attaching in skb mode would cause a kernel warning.
     let fixed_feature = offloads::fixed_on(link, &MERGING)?;
     fixed_feature.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
 }

@@ -46,8 +46,8 @@ impl DeviceCheck<'_> {
         fault.map(str::to_owned).or_else(|| self.address_fault())
     }
 
-    /// Whether the queue count differs from the one that AF_XDP is bound to. Hardware sends no event for
-    /// that, so it is polled. heddle's veths do send one, and there may be hundreds.
+    /// Whether the device's queue count has changed since its AF_XDP sockets were bound. Hardware is polled, as it sends no netlink event
+    /// for that. heddle's veths, of which there may be hundreds, are checked only after an event.
     pub(super) fn has_changed_queues(&self, device: &Device) -> bool {
         let Device::Driven { link, drive, .. } = device else { return false };
         let may_differ =
@@ -71,12 +71,12 @@ impl DeviceCheck<'_> {
         tunnels.missing().map(|missing| missing.to_string())
     }
 
-    /// Queries a link that has had an event. A query that fails is repeated after the next event.
+    /// Queries a link after a netlink event, and returns why its port must be reopened. A failed query is repeated after the next event.
     fn link_fault(&self, link: &mut Link, backend: &IoBackend) -> Option<&'static str> {
         let host_device = self.spec.host_device();
         let events =
             host_device.map_or(&self.events.private, |device| device.link_events(self.events));
-        // Any device may have joined a bond or a bridge.
+        // Recheck a bond or bridge after an event on any link, since that link may have become one of its members.
         let is_stacked = matches!(backend, IoBackend::Lower { .. }) && !events.is_empty();
         if !is_stacked && !events.concern(link.index) {
             return None;

@@ -39,13 +39,13 @@ impl Port {
             }
             Err(PortError::Worker(error @ WorkerError::Ended(_))) => return Err(error),
             Err(error) => {
-                // Some workers may already have their queue.
+                // Detach the port from all workers, since some may have received their queue before the failure.
                 plane.workers.detach(self.id())?;
                 error.into_waiting(self.spec.netns())
             }
         };
         if had_program && let Ok(pins) = plane.resources.pins() {
-            // The port may now have another device, or a backend without XDP.
+            // Clean up unused BPF pins: the port may now have another device, or a backend without XDP.
             log_detach_error(self.name(), pins.sweep());
         }
         self.refresh(plane)
@@ -221,7 +221,7 @@ impl Port {
         if backend.is_xdp() {
             self.closed_stats = Some(self.closed_stats.unwrap_or_default().with(backend.meters()));
         }
-        // The new backend may use the same VXLAN device.
+        // Keep the kernel VXLAN device if the port's new backend also uses it.
         if backend.has_kernel_vxlan() && !self.has_kernel_vxlan() {
             vxlan::remove(&plane.resources);
             self.offload.reset();
@@ -281,8 +281,8 @@ impl Port {
     }
 }
 
-/// Whether AF_XDP, as `auto` chose it, no longer suits the port: a parent has its first veth, or an
-/// underlay that passes VXLAN to the kernel now needs direct server return.
+/// Whether a port for which `io = "auto"` chose AF_XDP must be reopened: a parent has got its first veth endpoint, or an underlay that
+/// passes VXLAN to the kernel now needs direct server return.
 fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
     let has_veths = |spec: &PortSpec| {
         matches!(spec, PortSpec::Host(HostDevice::Parent { has_veths: true, .. }))

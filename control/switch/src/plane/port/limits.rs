@@ -22,8 +22,8 @@ impl RateLimits {
         limits
     }
 
-    /// Applies the endpoint's current limits. Returns whether they are its first, in which case open
-    /// queues need a [limiter](Self::limiter).
+    /// Applies the endpoint's current rate limits. Returns true if it had none before, in which case open queues need a
+    /// [limiter](Self::limiter).
     pub(super) fn update(&mut self, owner: &Owner) -> bool {
         let Owner::Endpoint(endpoint) = owner else { return false };
         let Limits { egress, ingress, .. } = endpoint.spec.limits;

@@ -60,8 +60,8 @@ impl<'a> PortQueues<'a> {
         OpenRequest::new(self.plane, self.port.id(), &self.port.spec, netns, link, frame_match)
     }
 
-    /// Gives each worker its queue, or the worker to hand packets to, with the port's rate limits
-    /// and mirror. After an error, the remaining queues are closed.
+    /// Attaches the port to each worker: with a queue, or with the worker to hand its packets to, and with the port's rate limits and
+    /// mirror. After an error, the remaining queues are closed.
     pub(in crate::plane) fn attach(self, placements: Vec<Placement>) -> Result<(), WorkerError> {
         let Self { plane, port } = self;
         let mut placements = placements.into_iter().zip(plane.workers()).zip(&port.counters);
@@ -90,7 +90,7 @@ impl<'a> PortQueues<'a> {
         if port.mirror.is_some() { mirror::install(plane, port) } else { Ok(()) }
     }
 
-    /// Adds rate limiters to the attached queues, which keep their packets.
+    /// Wraps the attached queues in rate limiters, without losing the packets in them.
     pub(super) fn add_limiters(self) -> Result<(), WorkerError> {
         let Self { plane, port } = self;
         plane.workers().iter().zip(&port.counters).try_for_each(|(worker, counters)| {

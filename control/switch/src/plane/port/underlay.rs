@@ -66,7 +66,7 @@ pub(in crate::plane) struct UnderlayPort<'a> {
 }
 
 impl<'a> UnderlayPort<'a> {
-    /// `None` for any other port.
+    /// Wraps `port` if it is the underlay; `None` for any other port.
     pub(in crate::plane) fn of(port: &'a mut Port, plane: &'a Plane) -> Option<Self> {
         port.spec.tunnels()?;
         Some(Self { port, plane })
@@ -133,8 +133,8 @@ impl<'a> UnderlayPort<'a> {
         self.port.close_on_error(self.plane, extend_result)
     }
 
-    /// Records at once that the device rules AF_XDP out. Otherwise the tables would first switch to
-    /// resolved next hops, which such a device may not have, and the overlay would lose packets.
+    /// Checks in advance whether the device can use AF_XDP, and records a failure. Otherwise the tables would first switch to resolved next
+    /// hops, which such a device may not have, and the overlay would lose packets.
     pub(super) fn check_xdp_support(&mut self) {
         let port = &*self.port;
         let Device::Driven { link, drive, .. } = &port.device else { return };
@@ -147,7 +147,7 @@ impl<'a> UnderlayPort<'a> {
         }
     }
 
-    /// If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
+    /// Switches between UDP sockets and AF_XDP as needed. If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
     fn switch_backend(&mut self) -> Result<(), WorkerError> {
         let publishes = publishes(self.port);
         let peer = self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer);
@@ -221,7 +221,7 @@ pub(super) fn needs_switch(port: &Port) -> bool {
         Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
             publishes(port) && refused.is_none()
         }
-        // While the link is down, as it is after attaching XDP, any route may use another device.
+        // Ignore the peer's route while the link is down, as it is after attaching XDP: any route may then use another device.
         Device::Driven { link, .. } if port.xdp_unreachable_peer.is_some() => link.running,
         Device::Driven { drive, .. } => {
             *drive.why() == BackendReason::Published && !publishes(port)

@@ -22,8 +22,8 @@ pub(super) struct Backends {
     pub range: Option<(RangeInclusive<u16>, OriginalPorts)>,
 }
 
-/// A thread that searches conntrack, which needs a capability that the proxy's thread lacks. It
-/// ends with the last clone.
+/// A handle to the thread that looks up original destination ports in conntrack, which needs a capability that the proxy's thread lacks.
+/// The thread ends when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub(super) struct OriginalPorts(mpsc::Sender<Query>);
 

@@ -51,7 +51,7 @@ pub struct ListedRule {
 pub struct Expression {
     /// Its type, such as `cmp` or `masq`.
     pub name: String,
-    /// Its encoded [`Attributes`].
+    /// The expression's parameters, as encoded netlink [`Attributes`].
     pub data: Vec<u8>,
 }
 

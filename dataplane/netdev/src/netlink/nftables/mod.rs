@@ -75,7 +75,7 @@ impl Nftables {
         let batch = self.0.encode(
             [delimiter(BATCH_BEGIN)].into_iter().chain(changes).chain([delimiter(BATCH_END)]),
         );
-        // A transaction is one datagram. If this fails, the send reports a batch that is too long.
+        // The send buffer must hold the whole transaction, which is one datagram. If enlarging it fails, the send reports the error.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
         self.0.exchange::<Message>(context, &batch, &mut |_| true).map(drop)
     }

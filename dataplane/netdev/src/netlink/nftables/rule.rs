@@ -11,11 +11,11 @@ use super::super::netfilter::{INET, attribute, family, nested, number, octets, t
 pub mod state {
     /// The packet belongs to no connection, and starts none.
     pub const INVALID: u32 = 1;
-    /// Its connection has seen both directions.
+    /// The packet's connection has seen traffic in both directions.
     pub const ESTABLISHED: u32 = 2;
-    /// It is an ICMP error about a connection, or a conntrack helper expects it.
+    /// The packet is an ICMP error for a tracked connection, or is expected by a conntrack helper.
     pub const RELATED: u32 = 4;
-    /// Conntrack ignores it, as it does neighbour discovery.
+    /// Conntrack does not track the packet, as with IPv6 neighbour discovery.
     pub const UNTRACKED: u32 = 64;
 }
 
@@ -25,7 +25,7 @@ pub mod status {
     pub const CONFIRMED: u32 = 1 << 3;
     /// The connection's source is translated.
     pub const SNAT: u32 = 1 << 4;
-    /// Its destination is translated.
+    /// The connection's destination is translated.
     pub const DNAT: u32 = 1 << 5;
 }
 
@@ -69,9 +69,9 @@ pub enum Match {
 /// What a rule does with a packet that matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Ends this chain. Other chains still see the packet.
+    /// Accepts the packet in this chain. Other chains still process it.
     Accept,
-    /// Counts and drops it.
+    /// Counts and drops the packet.
     Drop,
     /// SNAT to the output device's address. The port is kept if it is free and in the range.
     Masquerade(Option<RangeInclusive<u16>>),
@@ -95,9 +95,9 @@ pub enum Key {
     Output,
     /// The names of the input and the output device.
     InputAndOutput,
-    /// The source address, of IPv4 if true. Packets of the other IP version never match.
+    /// The source address: IPv4 if the flag is true, otherwise IPv6. Packets of the other IP version never match.
     Source(bool),
-    /// The destination address, of IPv4 if true.
+    /// The destination address: IPv4 if the flag is true, otherwise IPv6.
     Destination(bool),
     /// The destination port before DNAT. It needs a [`Match::Protocol`].
     OriginalPort,
@@ -106,7 +106,7 @@ pub enum Key {
 /// Conditions, each possibly negated, and an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// Encoded expressions.
+    /// The rule's match conditions, as encoded nftables expressions.
     conditions: Vec<Vec<u8>>,
     action: Vec<Vec<u8>>,
 }
@@ -114,7 +114,7 @@ pub struct Rule {
 /// `NFT_REG_1` and `NFT_REG_2`.
 const REG_1: u32 = 1;
 const REG_2: u32 = 2;
-/// `enum nft_payload_bases`.
+/// The headers that a payload expression's offset can be relative to (`enum nft_payload_bases`).
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 /// The offsets of the addresses in an IPv4 and in an IPv6 header.
@@ -130,7 +130,7 @@ impl Rule {
         Self { conditions, action: action.encode() }
     }
 
-    /// A rule that DNATs to the socket that a [map](super::Set::Sockets) has for the destination port, if it has one.
+    /// A rule that looks up the destination port in a [map](super::Set::Sockets), and DNATs to the address and port found there.
     pub fn dnat_by_port(
         conditions: impl IntoIterator<Item = Match>,
         map: &str,
@@ -172,7 +172,7 @@ impl Rule {
             Key::InputAndOutput => vec![meta(REG_1, 6), meta(REG_2, 7)],
             Key::Source(is_v4) => load_address(is_v4, SOURCE_OFFSETS),
             Key::Destination(is_v4) => load_address(is_v4, DESTINATION_OFFSETS),
-            // `NFT_CT_PROTO_DST` of the original direction.
+            // Loads the destination port (`NFT_CT_PROTO_DST`) of conntrack's original tuple.
             Key::OriginalPort => {
                 vec![expression("ct", &[number(1, REG_1), number(2, 12), attribute(3, &[0])])]
             }
@@ -188,7 +188,7 @@ impl Rule {
         self
     }
 
-    /// The attribute `NFTA_RULE_EXPRESSIONS`.
+    /// Encodes the rule's conditions and action as the attribute `NFTA_RULE_EXPRESSIONS`.
     pub(super) fn encode(&self) -> Vec<u8> {
         nested(4, &[&self.conditions[..], &self.action].concat())
     }
@@ -275,7 +275,7 @@ impl Action {
     }
 }
 
-/// Compares the address at the offset for its IP version with a prefix.
+/// The expressions that match an IP address against a prefix. `offsets` locates the address in the IPv4 and the IPv6 header.
 fn address((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
     let octets = octets(address);
     let netmask =

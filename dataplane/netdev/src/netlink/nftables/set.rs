@@ -39,7 +39,7 @@ impl Set {
         let key =
             |flags, kind, length| [number(3, flags), number(4, kind), number(5, length)].concat();
         let address = |is_v4: bool| if is_v4 { (7, 4) } else { (8, 16) };
-        // `NFTNL_UDATA_SET_KEYBYTEORDER`: without it, `nft` prints names in reverse.
+        // Marks the keys as host byte order (`NFTNL_UDATA_SET_KEYBYTEORDER`); otherwise `nft` prints device names reversed.
         let host_order = attribute(13, &[&[0, 4][..], &1_u32.to_ne_bytes()].concat());
         match *self {
             Self::Ports(_) => key(NFT_SET_INTERVAL, PORT_TYPE, 2),

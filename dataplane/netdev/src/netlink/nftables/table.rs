@@ -41,9 +41,9 @@ pub struct Chain {
 /// The type of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainKind {
-    /// It sees every packet.
+    /// A filter chain, which processes every packet.
     Filter,
-    /// It sees the first packet of a connection, and may translate it.
+    /// A NAT chain, which processes only the first packet of each connection.
     Nat,
 }
 
@@ -56,7 +56,7 @@ pub enum Hook {
     Input = 1,
     /// Routed packets.
     Forward = 2,
-    /// Packets of this host.
+    /// Locally generated packets.
     Output = 3,
     /// All packets that leave, after routing.
     Postrouting = 4,

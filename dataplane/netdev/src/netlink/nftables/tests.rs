@@ -21,7 +21,7 @@ fn table() -> Table {
     let high_ports = [Match::Input(device()), Match::Protocol(17), Match::SourcePorts(1024..=2047)];
     let postrouting = vec![Rule::new(high_ports, Action::Masquerade(Some(1024..=2047)))];
     let chain = |name, kind, hook, rules| Chain { name, kind, hook, priority: -7, rules };
-    // More elements than one message holds.
+    // 1,500 port ranges, so that the set needs several netlink messages.
     let odd_ports = (0..1500).map(|step| 2 * step + 1..=2 * step + 1).collect();
     Table {
         name: "own".to_owned(),

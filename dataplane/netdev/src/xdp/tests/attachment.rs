@@ -59,7 +59,7 @@ fn removal_from_another_namespace_detaches_and_unpins_the_program() {
     let fixture = Fixture::new();
     let pins = fixture.pins();
     let (program, _) = fixture.run(|| attached(&pins, fixture.index));
-    // Outside the device's namespace, where `detach` could not check its result.
+    // This thread is outside the device's namespace, so use `abandon`: `detach` could not check its result here.
     program.abandon().unwrap();
     assert!(fixture.pinned().is_empty());
     wait_until("the program is detached", || fixture.attached_program().is_none());
@@ -137,7 +137,7 @@ fn another_version_replaces_the_program_and_keeps_the_maps() {
         assert!(new_program.counters().unwrap().unserved >= old_count, "the same counters");
         assert_eq!(fixture.pinned().len(), 9);
         drop(new_program);
-        // Replacing it again unpins the maps of the rule program.
+        // Replacing the rule-matching program with the redirect-all one unpins the rule maps.
         let (last_program, attached) = attached(&pins, fixture.index);
         assert_eq!(attached.adoption, Adoption::Replaced);
         assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);

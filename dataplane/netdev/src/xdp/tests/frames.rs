@@ -85,7 +85,7 @@ impl FrameSpec {
         Self::of(family, Transport::Udp { port, wrong_length: None, payload })
     }
 
-    /// A valid packet, of IPv4 (0) or IPv6 (1).
+    /// A valid packet with this transport header. `family` is 0 for IPv4 and 1 for IPv6.
     pub(super) fn of(family: usize, transport: Transport) -> Self {
         let network = match family {
             0 => Network::Ipv4 { destination: 1, option_words: 0, fragment: 0, id: 0, transport },

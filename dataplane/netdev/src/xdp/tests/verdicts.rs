@@ -109,7 +109,7 @@ fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
         out.truncate(result.data_size_out.try_into().unwrap());
         (result.return_value, out)
     };
-    // With priority 5.
+    // This VLAN tag has the rule's VLAN ID and priority 5.
     assert_eq!(run(&tagged(&right_vni, [0x81, 0, 0xa1, 1])), (XDP_DROP, right_vni.clone()));
     let (customer, service) = (|low| [0x81, 0, 1, low], [0x88, 0xa8, 1, 1]);
     let wrong_tags = [customer(2), service].map(|tag| tagged(&right_vni, tag));

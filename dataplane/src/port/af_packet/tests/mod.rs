@@ -37,7 +37,7 @@ impl Veth {
         Self::with(Options::default())
     }
 
-    /// `options` are those of the near end. IPv6 is disabled, so that the kernels send nothing.
+    /// Creates the veth pair, with `options` for the switch's sockets. IPv6 is disabled, so that the kernel sends no frames itself.
     fn with(options: Options) -> Self {
         let (switch, container) = (Namespace::new(), Namespace::new());
         let [near, far] = switch.add_veth("near", &container);

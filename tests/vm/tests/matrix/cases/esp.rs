@@ -101,7 +101,7 @@ impl Esp {
         )
     }
 
-    /// The peer's state and policy. The inbound policy drops VXLAN that is not encrypted.
+    /// The `ip xfrm` commands for the peer's state and policy. The inbound policy drops VXLAN that is not encrypted.
     fn xfrm(&self, sa: &Sa, vxlan_port: u16) -> String {
         let ends = format!("src {} dst {}", sa.source, sa.destination);
         let template = format!("{ends} proto esp reqid 1 mode {}", self.mode);

@@ -24,10 +24,10 @@ const CLEAR_OVERLAY: &str = r#"
     kind = "veth"
     netns = "other""#;
 
-/// A clear overlay is offloaded, also after an upgrade, and the host's firewall can close a published port.
+/// An unencrypted overlay is offloaded, also after an upgrade, and the host's firewall can close a published port.
 pub(crate) fn after_setup(guest: &Guest) {
     if guest.machine.nic == Nic::Igb {
-        // QEMU's igb ignores the offset of a checksum, so a kernel VXLAN device's inner one would stay unfinished.
+        // QEMU's igb ignores the checksum offset, so with TX offload the inner checksum of kernel VXLAN packets would stay incomplete.
         guest.host().run("ethtool -K eth0 tx off");
     }
     let lan = Lan { vxlan_port: VXLAN_PORT, ..Lan::new(guest) }.up();

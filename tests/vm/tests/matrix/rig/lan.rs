@@ -210,7 +210,7 @@ impl<'a> Lan<'a> {
         });
     }
 
-    /// Waits until the text of `heddle show ports` is as expected, and prints it beside the result.
+    /// Waits until the I/O mode in `heddle show ports` satisfies `is_expected`, and prints the mode next to the test's result.
     #[track_caller]
     pub(crate) fn expect_mode(&self, heddle: &Heddle, is_expected: impl Fn(&str) -> bool) {
         let mode = eventually(|| require(heddle.mode()?, &is_expected));

@@ -51,8 +51,8 @@ impl Machine {
         let mut arguments = format!("-machine q35 -cpu max -m 2G {}", self.cpus.arguments());
         for (n, nic) in [self.nic, self.nic, Nic::Virtio].into_iter().enumerate() {
             let (device, queues) = nic.device();
-            // A physical link carries only complete frames. Given one with an unfinished inner
-            // checksum, QEMU's models of hardware would finish the outer one instead.
+            // Offloads are on only for virtio-net, because a physical link carries only complete frames. Given an incomplete inner
+            // checksum, QEMU's hardware NIC models would complete the outer one instead.
             let offloads = if nic.driver() == "virtio_net" { "on" } else { "off" };
             let bus = if self.cpus == Cpus::TwoNodes { "node1" } else { "pcie.0" };
             arguments += &format!(

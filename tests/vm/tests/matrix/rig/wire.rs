@@ -7,7 +7,7 @@ use std::{process, thread};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use vm::{echo, script};
 
-/// A namespace without a name: it ends with the test process, however that ends.
+/// An unnamed network namespace, which the kernel removes when the test process exits, even after a crash.
 pub(super) struct Wire(File);
 
 impl Wire {

@@ -15,7 +15,7 @@ use crate::node::rpc_server::MAX_UNAUTHENTICATED;
 use crate::pki::verifiers::AcceptAnyClient;
 use crate::rpc::PROTOCOL;
 
-/// Connects from the loopback address with this last byte.
+/// Connects to `to` from a loopback address whose last octet is `from`.
 fn connect(from: u8, to: SocketAddr) -> TcpStream {
     let socket = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
     bind(&socket, &SocketAddr::from(([127, 0, 68, from], 0))).unwrap();

@@ -57,7 +57,7 @@ fn a_host_whose_address_has_changed_stays_a_cluster_member() {
     }
     second.publish(&[5000], records(5000, 2));
     first.wait_for_records(2, &records(5000, 2));
-    // An address of another host is refused.
+    // The managers refuse an update to an underlay address that belongs to another host.
     let conflicting = NodeInfo { underlay: first.node_info(10).underlay, ..second.node_info(12) };
     let final_info = second.node_info(13);
     second.thread.introduce(conflicting, Vec::new());
@@ -79,7 +79,7 @@ fn managers_that_have_all_changed_their_addresses_are_found_by_dns_name() {
     let free_ports = free_ports::<3>();
     let seeds: Vec<_> = free_ports.into_iter().map(localhost_seed).collect();
     let [first, second, third, offline] = hosts;
-    // The worker is offline during the move.
+    // The worker is offline while the managers change their addresses.
     let directory = offline.stop();
     let moved_at = Instant::now();
     let mut managers = [first, second, third].map(Host::restart);
