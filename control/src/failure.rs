@@ -12,7 +12,7 @@ use dataplane::columns::{LAYOUT, escape_controls};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     message: String,
-    code: u8,
+    exit_code: u8,
 }
 
 const EXIT_SUCCESS: u8 = 0;
@@ -22,12 +22,12 @@ const EXIT_USAGE: u8 = 2;
 impl Failure {
     /// A failed operation: exit code 1.
     pub fn failed(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: EXIT_FAILURE }
+        Self { message: message.into(), exit_code: EXIT_FAILURE }
     }
 
     /// A usage or configuration error: exit code 2.
     pub fn wrong(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: EXIT_USAGE }
+        Self { message: message.into(), exit_code: EXIT_USAGE }
     }
 
     /// A failure that the command's output has already reported.
@@ -37,7 +37,7 @@ impl Failure {
 
     /// An early exit with code 0, because the reader closed the output.
     pub fn enough() -> Self {
-        Self { message: String::new(), code: EXIT_SUCCESS }
+        Self { message: String::new(), exit_code: EXIT_SUCCESS }
     }
 
     /// A failed operation with this error as its message.
@@ -64,7 +64,7 @@ impl Failure {
             let message = message.strip_prefix("error: ").unwrap_or(&message);
             eprintln!("{red}error:{plain} {message}");
         }
-        ExitCode::from(self.code)
+        ExitCode::from(self.exit_code)
     }
 }
 

@@ -16,29 +16,29 @@ use dataplane::cpu::tsc;
 
 const ROUNDS: usize = 4001;
 /// Packets per round: as many of the longest packets as fit the L1 cache.
-const PACKETS: usize = 16;
+const ROUND_PACKETS: usize = 16;
 /// Packet lengths: frames of 64 and 1,434 bytes in VXLAN.
-const LENGTHS: [usize; 2] = [84, 1452];
+const PACKET_LENGTHS: [usize; 2] = [84, 1452];
 const AAD: [u8; 8] = [1; 8];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let id = std::env::args().nth(1).map_or(Ok(0), |core| core.parse())?;
-    if !core_affinity::set_for_current(CoreId { id }) {
-        return Err(format!("can't run on core {id}").into());
+    let core_id = std::env::args().nth(1).map_or(Ok(0), |core| core.parse())?;
+    if !core_affinity::set_for_current(CoreId { id: core_id }) {
+        return Err(format!("can't run on core {core_id}").into());
     }
     let started = Instant::now();
     println!("chosen: {}, in {:?}", Backend::chosen(), started.elapsed());
     println!("{:<18} {:<8} {:>6} {:>6} {:>6}", "cipher", "back-end", "bytes", "seal", "open");
     for cipher in Cipher::ALL {
-        for length in LENGTHS {
-            compare(cipher, length)?;
+        for length in PACKET_LENGTHS {
+            compare_backends(cipher, length)?;
         }
     }
     Ok(())
 }
 
 /// Prints one line for each back-end that implements the cipher.
-fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
+fn compare_backends(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
     let mut samples = Vec::new();
     for backend in Backend::usable() {
         let key = Key::by(backend, cipher, &[7; 32][..cipher.key_length()], [2; 4])?;
@@ -46,7 +46,7 @@ fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
             samples.push((key, Vec::new(), Vec::new()));
         }
     }
-    let mut packets = vec![vec![0; length]; PACKETS];
+    let mut packets = vec![vec![0; length]; ROUND_PACKETS];
     for _ in 0..ROUNDS {
         for (key, seal, open) in &mut samples {
             let [seal_cycles, open_cycles] = measure_round(key, &mut packets)?;
@@ -63,7 +63,7 @@ fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
 
 /// Encrypts and then decrypts all packets, and returns the TSC cycles per packet of each step.
 fn measure_round(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
-    let mut icvs = [[0; 16]; PACKETS];
+    let mut icvs = [[0; 16]; ROUND_PACKETS];
     let start = tsc();
     for (packet, icv) in packets.iter_mut().zip(&mut icvs) {
         *icv = key.seal([3; 8], &AAD, packet);
@@ -73,7 +73,7 @@ fn measure_round(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthErr
         key.open([3; 8], &AAD, packet, icv)?;
     }
     let end = tsc();
-    Ok([midpoint - start, end - midpoint].map(|cycles| cycles / PACKETS as u64))
+    Ok([midpoint - start, end - midpoint].map(|cycles| cycles / ROUND_PACKETS as u64))
 }
 
 fn median(mut cycles: Vec<u64>) -> u64 {

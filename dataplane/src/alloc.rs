@@ -31,7 +31,7 @@ pub fn is_counting() -> bool {
     allocations() != old_count
 }
 
-fn count() {
+fn count_allocation() {
     ALLOCATIONS.set(ALLOCATIONS.get().wrapping_add(1));
 }
 
@@ -39,19 +39,19 @@ fn count() {
 // neither allocates nor unwinds.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count();
+        count_allocation();
         // SAFETY: the caller upholds the system allocator's contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        count();
+        count_allocation();
         // SAFETY: as in `alloc`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        count();
+        count_allocation();
         // SAFETY: as in `alloc`; `block` came from the system allocator through this wrapper.
         unsafe { System.realloc(block, layout, size) }
     }

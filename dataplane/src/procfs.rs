@@ -8,7 +8,7 @@ const TICKS_PER_SECOND: u32 = 100;
 
 /// The CPU time of all of a process's threads, or `None` if it does not exist.
 pub fn cpu_time(pid: u32) -> Option<Duration> {
-    let [user, system] = stat(pid, [14, 15])?;
+    let [user, system] = stat_fields(pid, [14, 15])?;
     Some(ticks(user? + system?))
 }
 
@@ -23,7 +23,7 @@ pub fn own_memory(pid: u32) -> Option<u64> {
 
 /// A process's start time in clock ticks since boot, or `None` if it does not exist.
 pub fn start_ticks(pid: u32) -> Option<u64> {
-    stat(pid, [22])?[0]
+    stat_fields(pid, [22])?[0]
 }
 
 /// A number of clock ticks as a duration.
@@ -32,7 +32,7 @@ pub fn ticks(count: u64) -> Duration {
 }
 
 /// Numeric fields of `/proc/PID/stat`, by their numbers in proc_pid_stat(5).
-fn stat<const N: usize>(pid: u32, numbers: [usize; N]) -> Option<[Option<u64>; N]> {
+fn stat_fields<const N: usize>(pid: u32, numbers: [usize; N]) -> Option<[Option<u64>; N]> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name in parentheses may contain anything; field 3 follows the last parenthesis.
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();

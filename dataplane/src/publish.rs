@@ -13,7 +13,7 @@
 //!
 //! Required orderings:
 //!
-//! - In `Subscriber::adopt`, the report comes after the last use of the old snapshot, and it is
+//! - In `Subscriber::adopt_latest`, the report comes after the last use of the old snapshot, and it is
 //!   the number that was kept beside the snapshot taken. Were it the newest generation, control
 //!   could hand out a port number again by which the worker still forwards.
 //! - In `Subscriber::go_online`, the worker reports that it is online before the generation is read, with a
@@ -99,7 +99,7 @@ struct Snapshots<T> {
 impl<T> Publication<T> {
     /// Publishes a first snapshot to `workers` workers, none of which has subscribed yet.
     pub fn new(first: Arc<T>, workers: usize) -> Self {
-        let report = || CachePadded::new(AtomicU64::new(OFFLINE));
+        let offline_slot = || CachePadded::new(AtomicU64::new(OFFLINE));
         let snapshots = Snapshots {
             generation: Generation::FIRST.0,
             current: first,
@@ -109,7 +109,7 @@ impl<T> Publication<T> {
         Self {
             shared: Arc::new(Shared {
                 generation: CachePadded::new(AtomicU64::new(Generation::FIRST.0)),
-                generations: (0..workers).map(|_| report()).collect(),
+                generations: (0..workers).map(|_| offline_slot()).collect(),
                 snapshots: Mutex::new(snapshots),
             }),
         }
@@ -218,7 +218,7 @@ impl<T> Subscriber<T> {
     pub fn refresh(&mut self) -> bool {
         let is_stale = self.is_stale();
         if is_stale {
-            self.adopt();
+            self.adopt_latest();
         }
         is_stale
     }
@@ -256,7 +256,7 @@ impl<T> Subscriber<T> {
     }
 
     #[cold]
-    fn adopt(&mut self) {
+    fn adopt_latest(&mut self) {
         let snapshots = self.shared.lock();
         self.current = snapshots.current.clone();
         self.generation = snapshots.generation;

@@ -41,7 +41,7 @@ pub struct Layout {
 /// An array of cache lines of atomic words, in a shared file mapping or, for tests, on the heap.
 pub struct SharedLines {
     lines: NonNull<Line>,
-    count: usize,
+    line_count: usize,
     backing: Backing,
 }
 
@@ -64,11 +64,11 @@ unsafe impl Sync for SharedLines {}
 
 impl SharedLines {
     /// `count` zeroed lines in this process's memory.
-    pub fn heap(count: usize) -> Self {
-        let heap_lines: Box<[Line]> = (0..count).map(|_| Line::default()).collect();
+    pub fn heap(line_count: usize) -> Self {
+        let heap_lines: Box<[Line]> = (0..line_count).map(|_| Line::default()).collect();
         let lines = NonNull::from(&*heap_lines).cast();
         let (notes, summary) = Default::default();
-        Self { lines, count, backing: Backing::Heap { notes, summary, _lines: heap_lines } }
+        Self { lines, line_count, backing: Backing::Heap { notes, summary, _lines: heap_lines } }
     }
 
     /// Eight extra words in the header, for the table's parameters.
@@ -100,13 +100,13 @@ impl Deref for SharedLines {
         // SAFETY: `lines` and `count` describe initialised memory (zero is a valid word) that
         // the backing keeps mapped at this address for as long as `self`, and all access is by
         // shared reference to atomics.
-        unsafe { std::slice::from_raw_parts(self.lines.as_ptr(), self.count) }
+        unsafe { std::slice::from_raw_parts(self.lines.as_ptr(), self.line_count) }
     }
 }
 
 impl fmt::Debug for SharedLines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SharedLines({} lines)", self.count)
+        write!(f, "SharedLines({} lines)", self.line_count)
     }
 }
 
@@ -125,14 +125,14 @@ mod tests {
 
     const LAYOUT: Layout = Layout { name: *b"unittest", version: 3 };
 
-    fn duplicate(lines: &SharedLines) -> OwnedFd {
+    fn dup_fd(lines: &SharedLines) -> OwnedFd {
         lines.fd().unwrap().try_clone_to_owned().unwrap()
     }
 
     #[test]
     fn collapsing_into_huge_pages_keeps_contents_and_sharing() {
         let lines = SharedLines::create("test", LAYOUT, 100_000).unwrap();
-        let mapping = SharedLines::map(duplicate(&lines), LAYOUT).unwrap();
+        let mapping = SharedLines::map(dup_fd(&lines), LAYOUT).unwrap();
         assert_eq!(lines.as_ptr().addr() % HUGE_PAGE, 4096);
         lines.iter().zip(0..).for_each(|(line, word)| line.0[3].store(word, Ordering::Relaxed));
         lines.collapse(usize::MAX);
@@ -148,7 +148,7 @@ mod tests {
         let original = SharedLines::create("heddle-test", LAYOUT, 257).unwrap();
         original[256].0[7].store(67, Ordering::Relaxed);
         original.notes().0[0].store(5, Ordering::Relaxed);
-        let mapping = SharedLines::map(duplicate(&original), LAYOUT).unwrap();
+        let mapping = SharedLines::map(dup_fd(&original), LAYOUT).unwrap();
         assert_eq!(mapping.len(), 257);
         assert_eq!(mapping[256].0[7].load(Ordering::Relaxed), 67);
         assert_eq!(mapping.notes().0[0].load(Ordering::Relaxed), 5);
@@ -173,7 +173,7 @@ mod tests {
         drop(created);
         let opened = SharedLines::open_file(path.as_ref(), LAYOUT);
         std::fs::remove_file(path).unwrap();
-        let inherited = SharedLines::map(duplicate(&opened.unwrap()), LAYOUT).unwrap();
+        let inherited = SharedLines::map(dup_fd(&opened.unwrap()), LAYOUT).unwrap();
         assert_eq!(inherited[256].0[7].load(Ordering::Relaxed), 67);
         assert_eq!(inherited.summary()[31].0[7].load(Ordering::Relaxed), 5);
         assert!(inherited.is_persistent());
@@ -191,7 +191,7 @@ mod tests {
     fn layout_mismatch_is_rejected() {
         let lines = SharedLines::create("heddle-test", LAYOUT, 1).unwrap();
         for expected in [Layout { version: 4, ..LAYOUT }, Layout { name: *b"another!", ..LAYOUT }] {
-            let error = SharedLines::map(duplicate(&lines), expected).unwrap_err();
+            let error = SharedLines::map(dup_fd(&lines), expected).unwrap_err();
             assert!(
                 matches!(error, SharedError::Layout { found: LAYOUT, expected: e } if e == expected)
             );
@@ -199,7 +199,7 @@ mod tests {
     }
 
     /// A sealed file of `bytes` that begins with `words`.
-    fn sealed(bytes: u64, words: &[u64]) -> OwnedFd {
+    fn sealed_memfd(bytes: u64, words: &[u64]) -> OwnedFd {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = memfd_create("heddle-test", flags).unwrap();
         let contents: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
@@ -217,15 +217,15 @@ mod tests {
 
         let unsealed = memfd_create("heddle-test", MemfdFlags::ALLOW_SEALING).unwrap();
         assert!(matches!(map_error(unsealed), SharedError::Unsealed { found: 0 }));
-        assert!(matches!(map_error(sealed(4095, &[])), SharedError::Short(4095)));
-        assert!(matches!(map_error(sealed(4096, &[7])), SharedError::Magic(7)));
-        let version_error = map_error(sealed(4096, &[magic, 0]));
+        assert!(matches!(map_error(sealed_memfd(4095, &[])), SharedError::Short(4095)));
+        assert!(matches!(map_error(sealed_memfd(4096, &[7])), SharedError::Magic(7)));
+        let version_error = map_error(sealed_memfd(4096, &[magic, 0]));
         assert!(matches!(version_error, SharedError::HeaderVersion { found: 0 }));
         for lines in [0, 2, u64::MAX, u64::MAX / 64] {
-            let error = map_error(sealed(4096 + 64, &[magic, 1, name, 3, lines]));
+            let error = map_error(sealed_memfd(4096 + 64, &[magic, 1, name, 3, lines]));
             assert!(matches!(error, SharedError::Geometry { lines: l, bytes: 4160 } if l == lines));
         }
-        assert!(SharedLines::map(sealed(4096 + 64, &[magic, 1, name, 3, 1]), LAYOUT).is_ok());
+        assert!(SharedLines::map(sealed_memfd(4096 + 64, &[magic, 1, name, 3, 1]), LAYOUT).is_ok());
     }
 
     #[test]

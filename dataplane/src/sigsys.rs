@@ -15,7 +15,7 @@ struct SigsysInfo {
     errno: c_int,
     code: c_int,
     address: *mut c_void,
-    call: c_int,
+    syscall: c_int,
     arch: c_uint,
 }
 
@@ -40,7 +40,7 @@ pub fn install_handler() -> io::Result<()> {
 extern "C" fn on_sigsys(_signal: c_int, info: *const siginfo_t, _context: *const c_void) {
     // SAFETY: with SA_SIGINFO, `info` points to a `siginfo_t`, which is larger than the part that
     // is read.
-    let call = unsafe { (*info.cast::<SigsysInfo>()).call };
+    let syscall = unsafe { (*info.cast::<SigsysInfo>()).syscall };
     let mut name = [0_u8; 16];
     // SAFETY: the kernel writes 16 bytes at most.
     unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
@@ -50,7 +50,7 @@ extern "C" fn on_sigsys(_signal: c_int, info: *const siginfo_t, _context: *const
     let mut rest = &mut line[..];
     let _ = writeln!(
         rest,
-        "heddle is exiting: thread `{name}` made system call {call}, which its seccomp filter forbids. Please report this."
+        "heddle is exiting: thread `{name}` made system call {syscall}, which its seccomp filter forbids. Please report this."
     );
     let length = 160 - rest.len();
     // SAFETY: the line outlives the calls.

@@ -62,7 +62,7 @@ impl<W: Wake> Doorbell<W> {
     pub fn prepare(&self) -> Asleep<'_> {
         self.asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        Asleep { flag: &self.asleep }
+        Asleep { asleep_flag: &self.asleep }
     }
 
     /// Wakes the worker if it sleeps and has not been woken yet. Call it after publishing work,
@@ -82,12 +82,12 @@ impl<W: Wake> Doorbell<W> {
 
 /// A guard that marks its worker as asleep.
 pub struct Asleep<'a> {
-    flag: &'a AtomicBool,
+    asleep_flag: &'a AtomicBool,
 }
 
 impl Drop for Asleep<'_> {
     fn drop(&mut self) {
-        self.flag.store(false, Ordering::Relaxed);
+        self.asleep_flag.store(false, Ordering::Relaxed);
     }
 }
 
@@ -188,17 +188,17 @@ mod loom_tests {
         model.preemption_bound = Some(3);
         model.check(move || {
             let doorbell = Arc::new(Doorbell::new(Event::default()));
-            let work = Arc::new(AtomicU32::new(0));
+            let work_count = Arc::new(AtomicU32::new(0));
             let threads: Vec<_> = (0..producers)
                 .map(|_| {
-                    let (doorbell, work) = (doorbell.clone(), work.clone());
+                    let (doorbell, work_count) = (doorbell.clone(), work_count.clone());
                     thread::spawn(move || {
-                        work.fetch_add(1, Ordering::Relaxed);
+                        work_count.fetch_add(1, Ordering::Relaxed);
                         doorbell.ring().unwrap();
                     })
                 })
                 .collect();
-            work_until(producers, &doorbell, &work);
+            work_until(producers, &doorbell, &work_count);
             for thread in threads {
                 thread.join().unwrap();
             }

@@ -9,7 +9,7 @@ use zerocopy::network_endian::U16;
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// A frame from `source` to `destination` with these VLAN tags, the outermost first.
-pub(crate) fn over_ethernet(
+pub(crate) fn ethernet_frame(
     [source, destination]: [MacAddr; 2],
     tags: &[Tag],
     ethertype: u16,
@@ -33,24 +33,24 @@ pub(crate) fn udp_frame(
     let datagram = over_udp(from.port(), to.port(), payload);
     match (from.ip(), to.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
-            let mut packet = over_ipv4(protocol::UDP, &datagram);
+            let mut packet = ipv4_packet(protocol::UDP, &datagram);
             let header: &mut ipv4::Header = at(&mut packet, 0);
             (header.source_address, header.destination_address) = (from.octets(), to.octets());
             ipv4::fill_checksum(&mut packet[..ipv4::HEADER_LEN]);
-            over_ethernet(macs, tags, ethernet::IPV4, &packet)
+            ethernet_frame(macs, tags, ethernet::IPV4, &packet)
         }
         (IpAddr::V6(from), IpAddr::V6(to)) => {
-            let mut packet = over_ipv6(protocol::UDP, &datagram);
+            let mut packet = ipv6_packet(protocol::UDP, &datagram);
             let header: &mut ipv6::Header = at(&mut packet, 0);
             (header.source_address, header.destination_address) = (from.octets(), to.octets());
-            over_ethernet(macs, tags, ethernet::IPV6, &packet)
+            ethernet_frame(macs, tags, ethernet::IPV6, &packet)
         }
         _ => unreachable!("callers check the address families"),
     }
 }
 
 /// Builds an IPv4 packet with zero addresses and no checksum.
-pub(crate) fn over_ipv4(protocol: u8, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn ipv4_packet(protocol: u8, payload: &[u8]) -> Vec<u8> {
     let header = ipv4::Header {
         version_ihl: 0x45,
         total_length: length(ipv4::HEADER_LEN + payload.len()),
@@ -63,7 +63,7 @@ pub(crate) fn over_ipv4(protocol: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Builds an IPv6 packet with zero addresses.
-pub(crate) fn over_ipv6(next_header: u8, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn ipv6_packet(next_header: u8, payload: &[u8]) -> Vec<u8> {
     let header = ipv6::Header {
         version_class_flow: (6 << 28).into(),
         payload_length: length(payload.len()),

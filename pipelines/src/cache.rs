@@ -40,10 +40,10 @@ use crate::{acl, egress, stateful};
 /// Whether to use the flow cache for the next packets from this ingress port: they can be cached, and the slow path costs more than a
 /// lookup.
 #[inline(always)]
-pub(crate) fn admits(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
+pub(crate) fn should_use(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
     stateful::has_cacheable_stage(state, from)
         && has_static_macs(from)
-        && state.cache.as_mut().is_some_and(|cache| cache.admits(packets))
+        && state.cache.as_mut().is_some_and(|cache| cache.should_use(packets))
 }
 
 #[inline(always)]
@@ -67,7 +67,7 @@ pub(crate) fn forward(
 
 /// Passes a packet that missed the cache through the slow path, and caches the forwarding decision if it can be repeated.
 #[inline(never)]
-pub(crate) fn record(
+pub(crate) fn decide_and_cache(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -75,45 +75,45 @@ pub(crate) fn record(
     packet: &mut Packet,
     walk: impl FnOnce(&mut WorkerState, &mut Packet) -> Step<Verdict>,
 ) -> Step<Verdict> {
-    let old_headers = note_miss(state, packet);
+    let old_headers = begin_miss(state, packet);
     let allowed_misses = u32::from(is_from_non_backend(from, addresses, packet));
-    let step = walk(state, packet);
+    let decision = walk(state, packet);
     // Only bridged packets are cached: every other outcome leaves the slow path early, with `Break`.
-    if let Continue(Verdict::Forward(egress)) = step
+    if let Continue(Verdict::Forward(egress)) = decision
         && has_static_macs(from)
-        && !published::is_from_host(from, addresses)
+        && !published::is_relayed(from, addresses)
         && !stateful::uncacheable_stage_reads(state, from, packet.data(), packet.layers)
         && configured_port(tables, egress.segment, packet) == Some(egress.port)
     {
         let context = Context::new(from.id, from.segment, None);
         insert(state, tables, context, allowed_misses, old_headers, packet, egress);
     }
-    step
+    decision
 }
 
 /// Applies the MTU check and the receiver's ACL ([`acl::deliver`]) to packets for one port, skipping both on a flow cache hit.
 #[inline(never)]
-pub(crate) fn deliver(
+pub(crate) fn check_egress(
     state: &mut WorkerState,
     tables: &Tables,
     policy: &Policy,
     egress: Egress,
     packets: &mut [Packet],
 ) -> Emitted {
-    let check = |state: &mut WorkerState, packet: &Packet| {
+    let check_uncached = |state: &mut WorkerState, packet: &Packet| {
         egress::fit(tables.port(egress.port), egress, packet)?;
         acl::deliver::<Untraced>(state, tables, (policy, egress), packet)
     };
-    if !state.cache.as_mut().is_some_and(|cache| cache.admits(packets.len())) {
-        return Emitted::of(packets, |packet| check(state, packet));
+    if !state.cache.as_mut().is_some_and(|cache| cache.should_use(packets.len())) {
+        return Emitted::of(packets, |packet| check_uncached(state, packet));
     }
     Emitted::of(packets, |packet| {
         let context = Context::new(packet.in_port, egress.segment, Some(egress.port));
         let is_valid = |outcome: &Outcome| is_conntrack_unchanged(state, outcome);
         if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, is_valid)).is_none()
         {
-            let old_headers = note_miss(state, packet);
-            check(state, packet)?;
+            let old_headers = begin_miss(state, packet);
+            check_uncached(state, packet)?;
             insert(state, tables, context, 0, old_headers, packet, egress);
         }
         Continue(())
@@ -122,12 +122,12 @@ pub(crate) fn deliver(
 
 #[inline(always)]
 fn is_conntrack_unchanged(state: &WorkerState, outcome: &Outcome) -> bool {
-    state.connections.holds(outcome.connection) && state.flows.holds(outcome.flow)
+    state.connections.holds(outcome.nat_witness) && state.flows.holds(outcome.flow)
 }
 
 /// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before the slow path rewrites it.
 #[inline(never)]
-fn note_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
+fn begin_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
         cache.count_miss();
     }
@@ -149,9 +149,9 @@ fn insert(
     packet: &Packet,
     egress: Egress,
 ) {
-    let reads = witness(state.connection_reads.get(), allowed_misses)
+    let witnesses = witness(state.connection_reads.get(), allowed_misses)
         .zip(witness(state.flow_reads.get(), 0));
-    let outcome = reads.map(|(connection, flow)| Outcome { egress, connection, flow });
+    let outcome = witnesses.map(|(nat_witness, flow)| Outcome { egress, nat_witness, flow });
     // A packet that has changed its connection's conntrack state is not typical of its flow, so it is not cached.
     if let Some(outcome) = outcome.filter(|outcome| is_conntrack_unchanged(state, outcome))
         && let Some(cache) = &mut state.cache
@@ -171,14 +171,14 @@ fn witness(Reads { count, last: last_witness }: Reads, allowed_misses: u32) -> O
 /// Whether NAT's first conntrack lookup, which is for a backend's reply, must miss because the sender is not a backend. That holds until
 /// the tables change.
 fn is_from_non_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> bool {
-    let sender = || {
+    let source_listener = || {
         let headers = Headers::of(packet)?;
         let socket = Ends::read(packet.data(), &headers)?.source;
         Some(Listener { protocol: headers.protocol, socket })
     };
     addresses.destination != from.gateway_mac
         && from.services.is_some_and(|services| {
-            sender().is_some_and(|listener| !services.has_backend(listener))
+            source_listener().is_some_and(|listener| !services.has_backend(listener))
         })
 }
 

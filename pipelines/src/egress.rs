@@ -37,7 +37,7 @@ pub fn fits(port: &Port, segment: SegmentId, packet: &Packet) -> bool {
 
 /// Whether a packet, or each of its GSO segments, fits `mtu`, which is the port's effective MTU from [`room`].
 #[inline(always)]
-pub(crate) fn is_within(mtu: u16, packet: &Packet) -> bool {
+pub(crate) fn fits_mtu(mtu: u16, packet: &Packet) -> bool {
     packet.len() <= usize::from(mtu) + ethernet::HEADER_LEN || each_segment_fits(mtu, packet)
 }
 
@@ -47,23 +47,23 @@ pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);
     let Role::Tunnel(tunnel) = &port.role else { return port.mtu };
     let mtu = tunnel.clear_mtu.filter(|_| !port.role.seals(segment)).unwrap_or(port.mtu);
-    let tags = u16::try_from(l3 - ethernet::HEADER_LEN).unwrap_or(u16::MAX);
-    Mtu::new(mtu.bytes().saturating_sub(tags)).unwrap_or(Mtu::LEAST)
+    let tags_len = u16::try_from(l3 - ethernet::HEADER_LEN).unwrap_or(u16::MAX);
+    Mtu::new(mtu.bytes().saturating_sub(tags_len)).unwrap_or(Mtu::LEAST)
 }
 
 /// The MTU check for tagged frames and GSO packets.
 #[inline(never)]
 fn each_segment_fits(mtu: u16, packet: &Packet) -> bool {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);
-    let longest = match packet.offload.gso {
+    let max_frame_len = match packet.offload.gso {
         Gso::None => packet.len(),
         Gso::Udp => usize::from(packet.layers.l4) + udp::HEADER_LEN + gso_size(packet),
         Gso::Tcp4 | Gso::Tcp6 => {
-            let header = layer4::<tcp::Header>(packet).and_then(|(tcp, _)| tcp.length());
-            usize::from(packet.layers.l4) + header.unwrap_or(packet.len()) + gso_size(packet)
+            let header_len = layer4::<tcp::Header>(packet).and_then(|(tcp, _)| tcp.length());
+            usize::from(packet.layers.l4) + header_len.unwrap_or(packet.len()) + gso_size(packet)
         }
     };
-    longest <= usize::from(mtu) + l3
+    max_frame_len <= usize::from(mtu) + l3
 }
 
 fn gso_size(packet: &Packet) -> usize {

@@ -134,7 +134,7 @@ fn parse(
 ) -> usize {
     let (receiving_port, segment, gateway) =
         (from.receiving_port(), from.segment, from.gateway_mac);
-    let accept = |packet: &mut Packet, frame: &mut Frame| {
+    let parse_frame = |packet: &mut Packet, frame: &mut Frame| {
         if packet.in_port != receiving_port {
             return None;
         }
@@ -144,7 +144,7 @@ fn parse(
         if (destination | source) & GROUP_BIT != 0 || source == 0 || destination == gateway {
             return None;
         }
-        let (layers, address, transport) = ip_header(bytes, header.ethertype.get())?;
+        let (layers, address, transport) = parse_ip(bytes, header.ethertype.get())?;
         let sender = Sender { mac_key: Key::of_unicast(segment, source), address };
         *frame =
             Frame { destination: Key::of_unicast(segment, destination), sender, len: bytes.len() };
@@ -167,12 +167,12 @@ fn parse(
         packet.layers = layers;
         (!needs_slow_path).then_some(())
     };
-    packets.iter_mut().zip(frames).map_while(|(packet, frame)| accept(packet, frame)).count()
+    packets.iter_mut().zip(frames).map_while(|(packet, frame)| parse_frame(packet, frame)).count()
 }
 
 /// Parses an unfragmented IP packet into its layer offsets, source address and payload.
 #[inline(always)]
-fn ip_header(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
+fn parse_ip(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
     let packet = frame.get(ethernet::HEADER_LEN..)?;
     if ethertype == ethernet::IPV4 {
         let (ip, transport) = split::<ipv4::Header>(packet).filter(|(ip, _)| !ip.is_fragment())?;

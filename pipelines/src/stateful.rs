@@ -37,11 +37,11 @@ struct Stage {
     is_cacheable: bool,
 }
 
-const STAGES: [Stage; 4] = [HOST, ACL, NAT, RETURN_PATH];
+const STAGES: [Stage; 4] = [HOST_STAGE, ACL_STAGE, NAT_STAGE, RETURN_PATH];
 
 /// The packets that the [`gateway`](crate::gateway) stage inspects: frames from the host's kernel, packets for heddle's reserved ports at
 /// the gateway's and the peers' addresses, and packets that need SNAT towards the kernel.
-const HOST: Stage = Stage {
+const HOST_STAGE: Stage = Stage {
     selection: |_, from| Selection::all_if(from.port.bars.is_host_port()),
     reads_packet: |_, _, _| true,
     reads_pair: |_, tables, &AddressPair { ports: [from, to], segment, addresses, .. }| {
@@ -58,7 +58,7 @@ const HOST: Stage = Stage {
 };
 
 /// The [`acl`](crate::acl) stage inspects every packet of an endpoint that has a policy.
-const ACL: Stage = Stage {
+const ACL_STAGE: Stage = Stage {
     selection: |_, from| Selection::all_if(from.is_ruled()),
     reads_packet: |_, _, _| true,
     reads_pair: |_, tables, pair| pair.ports.iter().any(|port| tables.port(*port).policy.is_some()),
@@ -67,7 +67,7 @@ const ACL: Stage = Stage {
 
 /// The [`nat`](crate::nat) stage inspects packets to and from backends, ICMP errors, and fragments. Replies are selected by the ports that
 /// conntrack has seen, since an entry can outlive its backend's configuration.
-const NAT: Stage = Stage {
+const NAT_STAGE: Stage = Stage {
     selection: |state, from| match from.services {
         Some(services) => Selection::Some(Ports {
             sources: state.connections.backend_ports(),
@@ -82,12 +82,12 @@ const NAT: Stage = Stage {
         }
         let Ends { source, destination: client } = ends;
         let target = Target::FromBackend(source);
-        let reply = Lookup { segment: from.segment, protocol, client, way: target };
+        let reply_lookup = Lookup { segment: from.segment, protocol, client, way: target };
         [source, client]
             .into_iter()
             .any(|socket| services.has_backend(Listener { protocol, socket }))
             || state.connections.has_aborted(source.address, state.tick)
-            || state.connections.find(&reply, state.tick).is_some()
+            || state.connections.find(&reply_lookup, state.tick).is_some()
     },
     reads_pair: |state, tables, &AddressPair { segment, protocol, addresses, .. }| {
         let services = tables.segment(segment).and_then(|row| row.services.as_deref());
@@ -158,7 +158,7 @@ struct Flow {
 pub(crate) fn selection<'a>(state: &'a WorkerState, from: &Origin<'a>) -> Selection<'a> {
     STAGES
         .iter()
-        .fold(Selection::None, |combined, stage| combined.or((stage.selection)(state, from)))
+        .fold(Selection::None, |combined, stage| combined.union((stage.selection)(state, from)))
 }
 
 #[cold]
@@ -171,7 +171,7 @@ pub(crate) fn reads_packet(
 ) -> bool {
     let flow = Flow::of(frame, layers);
     STAGES.iter().any(|stage| {
-        stage.selects(state, from)
+        stage.applies_to(state, from)
             && flow.as_ref().is_none_or(|flow| (stage.reads_packet)(state, from, flow))
     })
 }
@@ -179,7 +179,7 @@ pub(crate) fn reads_packet(
 /// Whether packets from this ingress may pass a stage whose conntrack lookups the flow cache can skip.
 #[inline(always)]
 pub(crate) fn has_cacheable_stage(state: &WorkerState, from: &Origin<'_>) -> bool {
-    STAGES.iter().any(|stage| stage.is_cacheable && stage.selects(state, from))
+    STAGES.iter().any(|stage| stage.is_cacheable && stage.applies_to(state, from))
 }
 
 #[inline(always)]
@@ -191,7 +191,7 @@ pub(crate) fn uncacheable_stage_reads(
 ) -> bool {
     STAGES.iter().any(|stage| {
         !stage.is_cacheable
-            && stage.selects(state, from)
+            && stage.applies_to(state, from)
             && Flow::of(frame, layers).is_none_or(|flow| (stage.reads_packet)(state, from, &flow))
     })
 }
@@ -215,7 +215,7 @@ pub(crate) fn reads_pair(state: &WorkerState, tables: &Tables, pair: &AddressPai
 
 impl Stage {
     #[inline(always)]
-    fn selects(&self, state: &WorkerState, from: &Origin<'_>) -> bool {
+    fn applies_to(&self, state: &WorkerState, from: &Origin<'_>) -> bool {
         !matches!((self.selection)(state, from), Selection::None)
     }
 }
@@ -227,7 +227,7 @@ impl Selection<'_> {
     }
 
     #[inline(always)]
-    fn or(self, other: Self) -> Self {
+    fn union(self, other: Self) -> Self {
         match (self, other) {
             (Self::None, selection) | (selection, Self::None) => selection,
             (Self::Some(_), Self::Some(_)) => Self::Some(Ports::ALL),

@@ -35,7 +35,7 @@ pub struct Switch {
     state: WorkerState,
     tables: Subscriber<Tables>,
     installer: Option<Box<Installer>>,
-    frames: Box<[fast_path::Frame]>,
+    scratch: Box<[fast_path::Frame]>,
     /// How many packets take the slow path when the fast path next refuses a packet. It doubles with each refusal in a row, so that traffic
     /// which always needs the slow path is still processed in long runs.
     slow_path_run_len: usize,
@@ -46,8 +46,8 @@ impl Switch {
     /// Creates a pipeline that reads the snapshots of `tables`.
     pub fn new(state: WorkerState, tables: Subscriber<Tables>) -> Self {
         let state = WorkerState { worker: tables.worker(), cache: Some(Box::default()), ..state };
-        let frames = [fast_path::Frame::NONE; BATCH].into();
-        Self { state, tables, installer: None, frames, slow_path_run_len: 1, fast_path_packets: 0 }
+        let scratch = [fast_path::Frame::NONE; BATCH].into();
+        Self { state, tables, installer: None, scratch, slow_path_run_len: 1, fast_path_packets: 0 }
     }
 
     /// The flow offload installer, if offload is on.
@@ -144,7 +144,7 @@ impl Switch {
         let has_sas = self.tables.current().opens(port);
         loop {
             let (run, refusal) = if has_sas { self.decrypt::<T>(batch) } else { (batch, None) };
-            self.walk::<T>(has_offload.then_some(port), run, verdicts);
+            self.decide_cleartext::<T>(has_offload.then_some(port), run, verdicts);
             let Some((verdict, rest)) = refusal else { return };
             verdicts.push(verdict);
             batch = rest;
@@ -172,7 +172,7 @@ impl Switch {
     /// Computes the verdicts of cleartext packets, alternating between the fast path and the slow path. Packets whose ingress port is still
     /// `offload_port` have missed the kernel's flow table.
     #[inline(always)]
-    fn walk<T: Trace>(
+    fn decide_cleartext<T: Trace>(
         &mut self,
         offload_port: Option<PortId>,
         mut batch: &mut [Packet],
@@ -190,10 +190,10 @@ impl Switch {
             if T::ON {
                 return run_slow_path::<T>(state, tables, origin, batch, verdicts);
             }
-            let (length, missed) = (batch.len(), installer.as_deref_mut());
+            let (length, miss_installer) = (batch.len(), installer.as_deref_mut());
             let candidates = &mut batch[..window.min(length)];
             let confirm = |packets: &[Packet], verdicts: &[Verdict]| {
-                missed.map_or(packets.len(), |installer| {
+                miss_installer.map_or(packets.len(), |installer| {
                     installer.keep(tables, origin.id, packets, verdicts)
                 })
             };
@@ -202,7 +202,7 @@ impl Switch {
                 tables,
                 &origin,
                 candidates,
-                &mut self.frames,
+                &mut self.scratch,
                 verdicts,
                 confirm,
             );
@@ -248,13 +248,13 @@ fn run_slow_path<'t, T: Trace>(
         has_ports(packet.layers.protocol) && !addresses.is_to_group()
     };
     let has_flows = batch.iter().zip(&addresses).any(may_use_conntrack);
-    let is_cached = !T::ON && has_flows && cache::admits(state, &origin, batch.len());
-    let has_hints = has_flows && !is_cached && origin.services.is_some() && !origin.has_turned();
+    let uses_cache = !T::ON && has_flows && cache::should_use(state, &origin, batch.len());
+    let has_hints = has_flows && !uses_cache && origin.services.is_some() && !origin.has_turned();
     if has_hints {
         nat::prefetch(state, &origin, batch, &addresses);
     }
     let packets = (batch, &*addresses, has_hints);
-    if is_cached {
+    if uses_cache {
         decide_each::<T, true>(state, tables, &mut origin, packets, verdicts);
     } else {
         decide_each::<T, false>(state, tables, &mut origin, packets, verdicts);
@@ -285,7 +285,7 @@ fn decide_each<'t, T: Trace, const CACHED: bool>(
         }
         state.watched::<T>(|observers, now| observers.enter(packet, origin.id, now));
         let step = if CACHED {
-            walk::walk_cached(state, tables, origin, addresses, packet)
+            walk::process_cached(state, tables, origin, addresses, packet)
         } else {
             walk::walk::<T, true>(state, tables, origin, addresses, packet)
         };
@@ -305,7 +305,7 @@ impl Pipeline for Switch {
         self.state.tick = now.tick();
         let generation = stateful::uncacheable_generation(&self.state);
         if let Some(cache) = &mut self.state.cache {
-            cache.begin((self.tables.generation(), self.state.tick, generation));
+            cache.set_epoch((self.tables.generation(), self.state.tick, generation));
         }
         if let Some(observers) = &mut self.state.watch {
             observers.begin();
@@ -359,7 +359,7 @@ impl Pipeline for Switch {
         match &port.role {
             Role::Endpoint(segment) if *segment == egress.segment => match &port.policy {
                 None => Emitted::of(packets, |packet| egress::fit(port, egress, packet)),
-                Some(policy) => cache::deliver(state, tables, policy, egress, packets),
+                Some(policy) => cache::check_egress(state, tables, policy, egress, packets),
             },
             Role::Tunnel(tunnel) => overlay::encap::run(state, port, tunnel, egress, packets),
             _ => {
@@ -378,7 +378,7 @@ impl Pipeline for Switch {
     ) -> usize {
         let port = self.tables.current().port(egress.port);
         let segments = ipsec::Segments { frame: packet.data(), plan, first };
-        overlay::encap::batch(&self.state, port, egress, packet, segments, batch).unwrap_or(0)
+        overlay::encap::encrypt_gso(&self.state, port, egress, packet, segments, batch).unwrap_or(0)
     }
 
     #[inline(always)]
@@ -393,11 +393,11 @@ impl Pipeline for Switch {
     }
 
     fn held_until(&self) -> Nanos {
-        self.state.fragments.due()
+        self.state.fragments.retry_at()
     }
 
     fn release_held(&mut self) {
-        self.state.fragments.release(self.state.now);
+        self.state.fragments.begin_retry(self.state.now);
     }
 
     fn lost<T: Trace>(&mut self, reason: Reason, packet: &Packet) {

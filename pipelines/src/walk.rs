@@ -32,20 +32,20 @@ pub fn walk<T: Trace, const RULED: bool>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
-    identify::<T>(state, tables, from, addresses, packet)?;
+    find_network::<T>(state, tables, from, addresses, packet)?;
     decide::<T>(state, tables, from, addresses, packet)
 }
 
 /// Like [`walk`], but takes the decision from the flow [`cache`] if the flow is cached.
 #[inline(always)]
-pub(crate) fn walk_cached(
+pub(crate) fn process_cached(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
-    identify::<Untraced>(state, tables, from, addresses, packet)?;
+    find_network::<Untraced>(state, tables, from, addresses, packet)?;
     decide_cached(state, tables, from, addresses, packet)
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn decide_cached(
 ) -> Step<Verdict> {
     match cache::forward(state, from, packet, |_| true) {
         Some(egress) => Continue(Verdict::Forward(egress)),
-        None => cache::record(state, tables, from, addresses, packet, |state, packet| {
+        None => cache::decide_and_cache(state, tables, from, addresses, packet, |state, packet| {
             decide::<Untraced>(state, tables, from, addresses, packet)
         }),
     }
@@ -67,7 +67,7 @@ pub(crate) fn decide_cached(
 
 /// The pipeline's first step, which finds a frame's network. It reads no conntrack entry for a packet that continues to the next step.
 #[inline(always)]
-pub(crate) fn identify<T: Trace>(
+pub(crate) fn find_network<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -100,7 +100,7 @@ pub(crate) fn decide<T: Trace>(
     // 2. Check that the sender may send the frame, and learn its MAC address. Frames from a host's kernel have their
     // own steps.
     anti_spoof::admit::<T>(state, tables, from, addresses, packet)?;
-    host_port::enter::<T>(state, tables, from, addresses, packet)?;
+    host_port::handle_kernel_frame::<T>(state, tables, from, addresses, packet)?;
     bridge::learn::<T>(state, tables, from, addresses)?;
     if let Some(policy) = &from.port.policy {
         acl::send::<T>(state, tables, (from, policy), packet)?;
@@ -110,7 +110,7 @@ pub(crate) fn decide<T: Trace>(
     //    translated its request; one for the gateway is answered or routed; ARP and neighbour discovery are
     //    answered; the rest is bridged.
     let addresses = nat::translate::<T>(state, tables, from, addresses, packet)?;
-    return_path::reply::<T>(state, tables, from, addresses, packet)?;
+    return_path::divert_reply::<T>(state, tables, from, addresses, packet)?;
     gateway::answer::<T>(state, tables, from, addresses, packet)?;
     neighbor::answer::<T>(state, tables, from, addresses, packet)?;
     let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;
@@ -137,7 +137,7 @@ pub fn emit<T: Trace>(
                 None => Continue(()),
                 Some(policy) if T::ON => acl::deliver::<T>(state, tables, (policy, egress), packet),
                 Some(policy) => {
-                    cache::deliver(state, tables, policy, egress, slice::from_mut(packet))
+                    cache::check_egress(state, tables, policy, egress, slice::from_mut(packet))
                         .refused
                         .map_or(Continue(()), Break)
                 }

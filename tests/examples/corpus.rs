@@ -7,13 +7,13 @@ use std::path::Path;
 use tests::hostile::Generator;
 
 /// The number of seed inputs for the fuzz target `frame`. Each has one to seven frames.
-const SCRIPTS: usize = 24;
+const FRAME_SEEDS: usize = 24;
 
 /// Longer frames are left out, so that inputs stay small.
 const MAX_FRAME_LEN: usize = 400;
 
 /// Valid and invalid tables from which the configurations are assembled.
-const PARTS: &[&str] = &[
+const CONFIG_PARTS: &[&str] = &[
     "[host]\nname = \"host-a\"\nworkers = [2, 3]\nmemory = \"256MiB\"\n",
     "[host]\nworkers = \"auto\"\nstate = \"/tmp/a\"\napi = \"/tmp/a.sock\"\n",
     "[host]\nworker = 1\nmemory = \"1 parsec\"\n",
@@ -53,14 +53,14 @@ const PARTS: &[&str] = &[
 ];
 
 fn main() -> std::io::Result<()> {
-    frames(Path::new("fuzz/corpus/frame"))?;
-    configurations(Path::new("fuzz/corpus/config"))
+    write_frame_seeds(Path::new("fuzz/corpus/frame"))?;
+    write_config_seeds(Path::new("fuzz/corpus/config"))
 }
 
-fn frames(directory: &Path) -> std::io::Result<()> {
+fn write_frame_seeds(directory: &Path) -> std::io::Result<()> {
     fs::create_dir_all(directory)?;
     let mut generator = Generator::new(257);
-    for number in 0..SCRIPTS {
+    for number in 0..FRAME_SEEDS {
         let mut script = Vec::new();
         let mut inputs = 0;
         while inputs <= number % 7 {
@@ -76,11 +76,11 @@ fn frames(directory: &Path) -> std::io::Result<()> {
 }
 
 /// Writes each configuration fragment as a seed input: alone, and joined with the four fragments that follow it.
-fn configurations(directory: &Path) -> std::io::Result<()> {
+fn write_config_seeds(directory: &Path) -> std::io::Result<()> {
     fs::create_dir_all(directory)?;
-    for first in 0..PARTS.len() {
+    for first in 0..CONFIG_PARTS.len() {
         for count in [1, 5] {
-            let parts = PARTS.iter().cycle().skip(first).take(count);
+            let parts = CONFIG_PARTS.iter().cycle().skip(first).take(count);
             let text = parts.copied().collect::<String>();
             fs::write(directory.join(format!("generated-{first:02}-{count}")), text)?;
         }

@@ -20,7 +20,7 @@ use release::Release;
 use serde_json::Value;
 use tests::{stdout_of, write_script};
 
-const AFTER_SNAPSHOT: &str = "\
+const POST_SNAPSHOT_COMMANDS: &str = "\
 network create late --driver overlay
 endpoint create late --network late --kind memory
 service create late --network late --port 9090:90 --backend late
@@ -40,7 +40,7 @@ fn main() {
         Release::load(&std::env::args().nth(1).expect("usage: generate-released RELEASE"));
     let binary = release.binary();
     std::env::set_current_dir(release.fixture(".")).unwrap();
-    let faketime_script = backdate(&binary);
+    let faketime_script = faketime_wrapper(&binary);
 
     write_names("commands.txt", &interface::commands(&binary));
     write_schemas(&release, &binary);
@@ -48,10 +48,10 @@ fn main() {
     write_manager(&release, &faketime_script);
 
     let pair = HostPair::new(&release);
-    reopen("standalone", &pair, &binary).stop();
+    start_from_archive("standalone", &pair, &binary).stop();
     drop(pair);
     let pair = HostPair::new(&release);
-    let host = reopen("manager", &pair, &binary);
+    let host = start_from_archive("manager", &pair, &binary);
     let (token, deadline) = (host.token(), Instant::now() + 2 * SETTLE_TIME);
     let wait = |_: &Names| if Instant::now() < deadline { Err(String::new()) } else { Ok(()) };
     write_names("metrics.txt", &pair.metrics_in_use(&host, &token, wait));
@@ -60,13 +60,13 @@ fn main() {
 
 /// A script that runs the binary with its clock ten years back. Every certificate, key and timer in the
 /// fixtures has then expired already, so the tests do the same on any date.
-fn backdate(binary: &Path) -> PathBuf {
+fn faketime_wrapper(binary: &Path) -> PathBuf {
     let script = binary.with_extension("backdated");
     let library =
         format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
     assert!(Path::new(&library).exists(), "install the package libfaketime");
-    let clock = format!("LD_PRELOAD={library} FAKETIME=-10y FAKETIME_DONT_FAKE_MONOTONIC=1");
-    write_script(&script, &format!("{clock} exec '{}' \"$@\"", binary.display()))
+    let faketime_env = format!("LD_PRELOAD={library} FAKETIME=-10y FAKETIME_DONT_FAKE_MONOTONIC=1");
+    write_script(&script, &format!("{faketime_env} exec '{}' \"$@\"", binary.display()))
 }
 
 fn write_schemas(release: &Release, binary: &Path) {
@@ -111,14 +111,14 @@ fn write_manager(release: &Release, binary: &Path) {
     let pair = HostPair::new(release);
     let (host, founder) =
         (pair.start_first(binary), pair.start_second("host-b", SECOND_ADDRESS, binary));
-    host.join(&founder.init(), SECOND_ADDRESS);
+    host.join(&founder.init_cluster(), SECOND_ADDRESS);
     host.create_objects();
     pair.attach_client(&founder);
     founder.run("cluster pools --set 10.128.0.0/12=24");
     founder.run("cluster promote host-a");
     host.wait_for_members(|member| member.decides);
     sleep(SETTLE_TIME);
-    for command in AFTER_SNAPSHOT.lines() {
+    for command in POST_SNAPSHOT_COMMANDS.lines() {
         host.run_until_accepted(command);
     }
     sleep(SETTLE_TIME);
@@ -140,7 +140,7 @@ fn archive(name: &str, pair: &HostPair) {
 }
 
 /// Starts the released binary from an archived state directory, as the tests start the current binary, and records its objects.
-fn reopen<'s>(name: &str, pair: &'s HostPair, binary: &Path) -> Host<'s> {
+fn start_from_archive<'s>(name: &str, pair: &'s HostPair, binary: &Path) -> Host<'s> {
     fs::create_dir(pair.state()).unwrap();
     stdout_of(
         Command::new("tar").args(["-xzf", &format!("{name}.tar.gz"), "-C"]).arg(pair.state()),

@@ -16,35 +16,35 @@ use crate::{TIMEOUT, echo, heddle, result_of, stdout_of, wait_until};
 /// The arguments of a command: a list, or one string that is split at white space.
 pub trait Args {
     /// The separate arguments.
-    fn words(&self) -> Vec<&str>;
+    fn to_args(&self) -> Vec<&str>;
 }
 
 impl Args for str {
-    fn words(&self) -> Vec<&str> {
+    fn to_args(&self) -> Vec<&str> {
         self.split_whitespace().collect()
     }
 }
 
 impl Args for String {
-    fn words(&self) -> Vec<&str> {
-        self.as_str().words()
+    fn to_args(&self) -> Vec<&str> {
+        self.as_str().to_args()
     }
 }
 
 impl Args for [&str] {
-    fn words(&self) -> Vec<&str> {
+    fn to_args(&self) -> Vec<&str> {
         self.to_vec()
     }
 }
 
 impl<const N: usize> Args for [&str; N] {
-    fn words(&self) -> Vec<&str> {
+    fn to_args(&self) -> Vec<&str> {
         self.to_vec()
     }
 }
 
 impl Args for Vec<&str> {
-    fn words(&self) -> Vec<&str> {
+    fn to_args(&self) -> Vec<&str> {
         self.clone()
     }
 }
@@ -68,13 +68,13 @@ impl Client {
 
     /// A `heddle` command that has not been started.
     pub fn command(&self, arguments: &(impl Args + ?Sized)) -> Command {
-        self.command_of(&heddle(), arguments)
+        self.command_with(&heddle(), arguments)
     }
 
     /// Like [`Client::command`], with another build of heddle.
-    pub fn command_of(&self, binary: &Path, arguments: &(impl Args + ?Sized)) -> Command {
+    pub fn command_with(&self, binary: &Path, arguments: &(impl Args + ?Sized)) -> Command {
         let mut command = Command::new(binary);
-        command.arg("--api").arg(&self.socket).args(arguments.words());
+        command.arg("--api").arg(&self.socket).args(arguments.to_args());
         command
     }
 
@@ -92,7 +92,7 @@ impl Client {
     /// Runs a command that must fail. Returns its standard error.
     #[track_caller]
     pub fn error_of(&self, arguments: &(impl Args + ?Sized)) -> String {
-        self.try_run(arguments).expect_err(&arguments.words().join(" "))
+        self.try_run(arguments).expect_err(&arguments.to_args().join(" "))
     }
 
     /// Runs a command that must succeed, and parses the JSON that it prints.
@@ -128,9 +128,9 @@ impl Client {
 
     /// The number of packets that the workers handle during `count` round trips with an echo server.
     pub fn worker_packets(&self, stream: &mut TcpStream, count: u64) -> u64 {
-        let before = self.total("workers", "packets");
+        let old_packets = self.total("workers", "packets");
         (0..count).for_each(|_| echo::round_trip(stream));
-        self.total("workers", "packets") - before
+        self.total("workers", "packets") - old_packets
     }
 
     /// Waits until both directions of a connection to an echo server bypass the workers.

@@ -53,12 +53,12 @@ impl Containerd {
         let containerd =
             Self { process: Some(bed.host(0).spawn_logged(&mut command, &path("log"))), directory };
         within("containerd responds", START_TIMEOUT, || {
-            containerd.command(&["version"]).output().unwrap().status.success().then_some(())
+            containerd.ctr_command(&["version"]).output().unwrap().status.success().then_some(())
         });
         containerd
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn ctr_command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", MOUNT_SCRIPT]).arg(self.directory.path());
         command.arg("ctr").arg("--address").arg(self.directory.path().join("socket")).args(words);
@@ -68,17 +68,17 @@ impl Containerd {
     /// Runs a script in a new container, and returns its standard output.
     pub fn run(&self, options: &[&str], name: &str, script: &str) -> String {
         let image = self.directory.path().join("image").display().to_string();
-        let words = ["run", "--cni", "--rootfs"];
+        let run_args = ["run", "--cni", "--rootfs"];
         let command = [&image, name, "/bin/sh", "-c", script];
-        stdout_of(&mut self.command(&[&words[..], options, &command].concat()))
+        stdout_of(&mut self.ctr_command(&[&run_args[..], options, &command].concat()))
     }
 }
 
 impl Drop for Containerd {
     fn drop(&mut self) {
-        let tasks = result_of(&mut self.command(&["tasks", "ls", "--quiet"]));
+        let tasks = result_of(&mut self.ctr_command(&["tasks", "ls", "--quiet"]));
         for task in tasks.unwrap_or_default().lines() {
-            _ = self.command(&["tasks", "rm", "--force", task]).output();
+            _ = self.ctr_command(&["tasks", "rm", "--force", task]).output();
         }
         terminate(self.process.take(), Signal::TERM);
     }

@@ -110,7 +110,7 @@ impl Engine {
     pub fn launch_plugin(&mut self, bed: &Testbed<Overlay>) {
         let mut command = bed.on(self.host).command("docker-plugin");
         command.arg("--socket").arg(self.plugin_socket());
-        command.arg("--state").arg(self.directory.path()).env("DOCKER_HOST", self.address());
+        command.arg("--state").arg(self.directory.path()).env("DOCKER_HOST", self.socket_url());
         self.plugin = Some(command.spawn().unwrap());
         wait_within("the plugin listens", ENGINE_TIMEOUT, || self.plugin_listens());
     }
@@ -124,9 +124,9 @@ impl Engine {
         for pid_file in ["pid", "exec/containerd/containerd.pid"] {
             _ = fs::remove_file(path(pid_file));
         }
-        let mut command = program("dockerd");
+        let mut command = docker_program("dockerd");
         command.arg("--data-root").arg(path("data")).arg("--exec-root").arg(path("exec"));
-        command.arg("--pidfile").arg(path("pid")).arg("--host").arg(self.address());
+        command.arg("--pidfile").arg(path("pid")).arg("--host").arg(self.socket_url());
         command.args(["--bridge=none", "--storage-driver=vfs"]);
         // Uses a private D-Bus address: on the system bus, the engine would configure the firewalld of another namespace.
         command.env("DBUS_SYSTEM_BUS_ADDRESS", format!("unix:path={}", path("no-bus").display()));
@@ -158,21 +158,21 @@ impl Engine {
         self.directory.path().join("docker.sock")
     }
 
-    fn address(&self) -> String {
+    fn socket_url(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
     /// A `docker` command for this engine.
     pub fn command(&self, arguments: &(impl Args + ?Sized)) -> Command {
-        let mut command = program("docker");
-        command.arg("--host").arg(self.address()).args(arguments.words());
+        let mut command = docker_program("docker");
+        command.arg("--host").arg(self.socket_url()).args(arguments.to_args());
         command
     }
 
     /// Docker Compose for this engine.
     pub fn compose(&self) -> Command {
-        let mut command = program("docker-compose");
-        command.env("DOCKER_HOST", self.address());
+        let mut command = docker_program("docker-compose");
+        command.env("DOCKER_HOST", self.socket_url());
         command
     }
 
@@ -188,7 +188,7 @@ impl Engine {
 
     /// Runs a `docker` command that must fail. Returns its standard error.
     pub fn error_of(&self, arguments: &(impl Args + ?Sized)) -> String {
-        self.try_run(arguments).expect_err(&arguments.words().join(" "))
+        self.try_run(arguments).expect_err(&arguments.to_args().join(" "))
     }
 
     /// Creates a network with heddle's driver. `arguments` are the further options and its name.
@@ -203,18 +203,18 @@ impl Engine {
 
     /// Starts a container on a network.
     pub fn container(&self, name: &str, network: &str, options: &[&str], command: &[&str]) {
-        let words = ["run", "--detach", "--name", name, "--network", network];
-        self.run(&[&words[..], options, &[IMAGE], command].concat());
+        let run_args = ["run", "--detach", "--name", name, "--network", network];
+        self.run(&[&run_args[..], options, &[IMAGE], command].concat());
     }
 
     /// Starts a container that serves its `/bin` over HTTP, and waits until it listens.
-    pub fn server(&self, name: &str, network: &str, options: &[&str]) {
+    pub fn run_server(&self, name: &str, network: &str, options: &[&str]) {
         self.container(name, network, options, &["httpd", "-f", "-p", "80", "-h", "/bin"]);
-        self.wait_until_served(name);
+        self.wait_for_http(name);
     }
 
     /// Waits until a running container listens on port 80.
-    pub fn wait_until_served(&self, name: &str) {
+    pub fn wait_for_http(&self, name: &str) {
         let netns = self.netns(name);
         within("the container listens", ENGINE_TIMEOUT, || connect(&netns, ("127.0.0.1", 80)).ok());
     }
@@ -262,7 +262,7 @@ pub(crate) fn search_path(rest: &str) -> String {
         .map_or_else(|_| rest.to_owned(), |directories| format!("{directories}:{rest}"))
 }
 
-fn program(name: &str) -> Command {
+fn docker_program(name: &str) -> Command {
     let mut command = Command::new(name);
     command.env("PATH", search_path(&env::var("PATH").unwrap_or_default()));
     command

@@ -48,7 +48,7 @@ impl Firewalld {
     }
 
     /// Writes a wrapper script that executes heddle with the address of this firewalld's D-Bus.
-    pub fn heddle(&self) -> PathBuf {
+    pub fn heddle_wrapper(&self) -> PathBuf {
         let (address, script) = (&self.bus_address, self.directory.path().join("heddle"));
         let commands = format!("{BUS_VARIABLE}='{address}' exec '{}' \"$@\"", heddle().display());
         write_script(&script, &commands)

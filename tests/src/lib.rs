@@ -46,13 +46,13 @@ pub use cnitool::Cnitool;
 pub use containerd::Containerd;
 pub use engine::Engine;
 pub use firewalld::Firewalld;
-pub use links::{DeviceCounters, NIC, WIRE, add_port_veth, assign, bridge};
+pub use links::{DeviceCounters, NIC, NIC_PEER, add_addresses, add_bridge, add_port_veth};
 pub use machine::Machine;
 pub use namespace::Namespace;
 pub use paced::{Arrivals, Paced};
 pub use perf::lab::plugin_proxy::{Call, KillPoint, PluginProxy};
 pub use perf::lab::underlay::Family;
-pub use plan::{Kind, Plan, container_mac, host_device, service_table};
+pub use plan::{Kind, Plan, container_mac, host_device, service_toml};
 pub use process::{KillOnDrop, output_with_input, result_of, send_signal, stdout_of, write_script};
 pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;
@@ -79,7 +79,7 @@ pub fn heddle() -> PathBuf {
 }
 
 /// The path of the binary that has the next version of the cluster protocol.
-pub fn next_heddle() -> PathBuf {
+pub fn next_version_heddle() -> PathBuf {
     let path = built_binary("heddle-next");
     assert!(path.is_file(), "{} is missing: run tests/next-version", path.display());
     path

@@ -13,7 +13,7 @@ use crate::{DEVICE, Namespace, container_mac, host_device};
 pub const NIC: &str = "nic0";
 
 /// The name of the veth peer of [`NIC`], which is in the namespace that represents the LAN.
-pub const WIRE: &str = "wire0";
+pub const NIC_PEER: &str = "wire0";
 
 const BRIDGE: &str = "br0";
 
@@ -69,7 +69,7 @@ impl Sub for DeviceCounters {
 }
 
 /// Adds addresses to a device, with a prefix of /24 or /64.
-pub fn assign(container: &Container, device: &str, addresses: &[IpAddr]) {
+pub fn add_addresses(container: &Container, device: &str, addresses: &[IpAddr]) {
     for &address in addresses {
         let prefix = (address, if address.is_ipv4() { 24 } else { 64 });
         container.change_link(device, |netlink, index| netlink.add_address(index, prefix));
@@ -77,7 +77,7 @@ pub fn assign(container: &Container, device: &str, addresses: &[IpAddr]) {
 }
 
 /// Creates a Linux bridge with these ports. It has IPv6 disabled, so it sends nothing by itself.
-pub fn bridge(container: &Container, ports: &[&str], mtu: u32) {
+pub fn add_bridge(container: &Container, ports: &[&str], mtu: u32) {
     container.netlink(|netlink| netlink.add_bridge(BRIDGE)).unwrap();
     container.set_sysctl(&format!("ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
     container.change_link(BRIDGE, |netlink, bridge| {
@@ -113,5 +113,5 @@ pub fn add_port_veth(host: &Container, port: &str, container: &Container, addres
             netlink.set_up(index)
         });
     }
-    assign(container, DEVICE, addresses);
+    add_addresses(container, DEVICE, addresses);
 }

@@ -94,7 +94,7 @@ pub trait Namespace {
 
     /// Ends the effect of [`Namespace::block`].
     #[track_caller]
-    fn unblock(&self) {
+    fn stop_dropping(&self) {
         self.nft("delete table inet fault");
     }
 

@@ -23,13 +23,13 @@ const REORDER_TIMEOUT: Duration = Duration::from_secs(1);
 const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 
 /// The maximum of datagrams in flight. The shortest queue, that of a veth with XDP, holds 256.
-const WINDOW: u64 = 48;
+const MAX_IN_FLIGHT: u64 = 48;
 
 /// The send interval while the window is full. The datagrams in flight may have been dropped, and only a later arrival reopens the window.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The largest burst of datagrams that a delayed sender uses to catch up.
-const BURST: u32 = 128;
+const MAX_BURST: u32 = 128;
 
 /// A flow that runs until [`Paced::stop`].
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub struct Arrivals {
 impl Paced {
     /// Starts to send a datagram from client to server every `interval`.
     pub fn start(pair: &Pair<'_>, interval: Duration) -> Self {
-        Self::with_window(pair, interval, WINDOW)
+        Self::with_window(pair, interval, MAX_IN_FLIGHT)
     }
 
     /// Like [`Paced::start`], without a limit on the datagrams in flight. It is loss-free only on an idle machine.
@@ -143,7 +143,7 @@ impl Drop for StopOnDrop {
 /// Sends at the interval, and catches up after a short delay. A failed `send` counts as a lost datagram.
 fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress) {
     let started = Instant::now();
-    let mut due = Duration::ZERO;
+    let mut next_send = Duration::ZERO;
     let mut is_last = false;
     while !is_last {
         is_last = progress.is_stopping.load(SeqCst);
@@ -152,12 +152,12 @@ fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress
             thread::sleep(Duration::from_millis(1));
         }
         let now = started.elapsed();
-        if let Some(delay) = due.checked_sub(now) {
+        if let Some(delay) = next_send.checked_sub(now) {
             thread::sleep(delay);
         }
-        due = due.max(now.saturating_sub(interval * BURST));
+        next_send = next_send.max(now.saturating_sub(interval * MAX_BURST));
         let _ = client.send(&progress.sent.fetch_add(1, SeqCst).to_be_bytes());
-        due += interval;
+        next_send += interval;
     }
     progress.has_stopped.store(true, SeqCst);
 }

@@ -15,7 +15,7 @@ use crate::{DEVICE, Family};
 pub struct Plan {
     host: String,
     networks: Vec<Network>,
-    tables: String,
+    extra_tables: String,
 }
 
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ impl Kind {
         [Self::Tap, Self::VethPacket, Self::VethXdp, Self::DevicePacket, Self::DeviceXdp];
 
     /// Whether the test creates the device, and heddle only attaches to it.
-    pub const fn is_existing(self) -> bool {
+    pub const fn is_precreated(self) -> bool {
         matches!(self, Self::DevicePacket | Self::DeviceXdp)
     }
 
@@ -83,7 +83,7 @@ impl Kind {
     }
 
     /// The value of `io` in the configuration, if the kind has that key.
-    pub const fn io(self) -> Option<&'static str> {
+    pub const fn io_mode(self) -> Option<&'static str> {
         match self {
             Self::Tap => None,
             Self::VethPacket | Self::DevicePacket => Some("af_packet"),
@@ -92,10 +92,10 @@ impl Kind {
     }
 
     /// The configuration keys for a port's device. `netns` is the namespace of its container.
-    fn text(self, port: &str, netns: &str) -> String {
+    fn config_lines(self, port: &str, netns: &str) -> String {
         let mut text = format!("kind = \"{}\"\n", self.config_name());
-        text.extend(self.io().map(|io| format!("io = \"{io}\"\n")));
-        let _ = if self.is_existing() {
+        text.extend(self.io_mode().map(|io| format!("io = \"{io}\"\n")));
+        let _ = if self.is_precreated() {
             write!(text, "device = \"{}\"\nmac = \"{}\"", host_device(port), container_mac(port))
         } else {
             write!(text, "netns = \"{netns}\"\ndevice = \"{DEVICE}\"")
@@ -116,7 +116,7 @@ pub(crate) fn offload_line(host: &str) -> String {
 }
 
 /// The start of a configuration, with the state and the API socket in `directory`.
-pub(crate) fn host_table(directory: &Path, own_netns: &str, memory: &str) -> String {
+pub(crate) fn host_section(directory: &Path, own_netns: &str, memory: &str) -> String {
     let directory = directory.display();
     format!(
         "[host]\nname = \"host\"\nmemory = \"{memory}\"\nstate = \"{directory}/state\"\n\
@@ -144,7 +144,7 @@ impl Plan {
     /// Sets extra TOML tables, which are appended after the `[[port]]` tables.
     #[must_use]
     pub fn tables(self, tables: &str) -> Self {
-        Self { tables: tables.to_owned(), ..self }
+        Self { extra_tables: tables.to_owned(), ..self }
     }
 
     /// Adds a bridge network. Its settings may name a parent.
@@ -255,16 +255,16 @@ impl Plan {
 
     /// Renders the configuration file. `own_netns` is heddle's private namespace, and `netns` returns the namespace of
     /// a port's container.
-    pub(crate) fn text(
+    pub(crate) fn to_toml(
         &self,
         directory: &Path,
         own_netns: &str,
         netns: impl Fn(&str) -> String,
     ) -> String {
-        let mut text = host_table(directory, own_netns, "128MiB");
+        let mut text = host_section(directory, own_netns, "128MiB");
         text.extend([&offload_line(&self.host), &*self.host, "\n"]);
         for (number, Network { name, driver, settings, ports }) in (1_u8..).zip(&self.networks) {
-            let keys = driver.keys(number);
+            let keys = driver.config_lines(number);
             let _ = write!(text, "\n[[network]]\nname = \"{name}\"\n{keys}\n{settings}\n");
             for port in ports {
                 let Port { name: port, settings, kind, uses_ipam } = port;
@@ -272,7 +272,7 @@ impl Plan {
                 let [ipv4, ipv6] = Family::BOTH.map(|family| self.address(port, family));
                 let address = format!("address = [\"{ipv4}/24\", \"{ipv6}/64\"]");
                 let address = if has_address { &*address } else { "" };
-                let kind = kind.text(port, &netns(port));
+                let kind = kind.config_lines(port, &netns(port));
                 let _ = write!(
                     text,
                     "\n[[port]]\nnetwork = \"{name}\"\nname = \"{port}\"\n{kind}\n\
@@ -280,13 +280,13 @@ impl Plan {
                 );
             }
         }
-        text + &self.tables
+        text + &self.extra_tables
     }
 }
 
 impl Driver {
     /// The TOML lines that configure the network with this number.
-    fn keys(self, number: u8) -> String {
+    fn config_lines(self, number: u8) -> String {
         let subnets = format!("subnets = [\"10.200.{number}.0/24\", \"fd00:200:{number}::/64\"]");
         match self {
             Self::Bridge => format!("driver = \"bridge\"\n{subnets}"),
@@ -297,7 +297,7 @@ impl Driver {
 }
 
 /// The `[[service]]` TOML table of a service in the network `web`, with the additional settings in `keys`.
-pub fn service_table(name: &str, keys: Value) -> String {
+pub fn service_toml(name: &str, keys: Value) -> String {
     let keys = toml::Table::try_from(keys).unwrap();
     let lines: String = keys.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
     format!("\n[[service]]\nname = \"{name}\"\nnetwork = \"web\"\n{lines}")

@@ -26,9 +26,9 @@ const EXPERIMENTAL_ETHERTYPE: u16 = 0x88b5;
 const PAYLOAD_LEN: usize = 67;
 
 /// The TPID of an 802.1Q (customer) VLAN tag.
-pub const CUSTOMER: u16 = 0x8100;
+pub const C_TAG: u16 = 0x8100;
 /// The TPID of an 802.1ad (service) VLAN tag.
-pub const SERVICE: u16 = 0x88a8;
+pub const S_TAG: u16 = 0x88a8;
 
 /// A VLAN tag: its TPID, and its TCI with priority, drop eligibility and VLAN ID.
 pub type Tag = (u16, u16);
@@ -79,7 +79,7 @@ impl Raw {
     ) -> Vec<Frame> {
         let (mut frames, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
         while !is_complete(&frames) && Instant::now() < deadline {
-            frames.extend(self.take(from));
+            frames.extend(self.take_queued(from));
             thread::sleep(Duration::from_micros(200));
         }
         frames
@@ -98,7 +98,7 @@ impl Raw {
     }
 
     /// Returns the queued frames whose source MAC starts with `from`, without waiting.
-    pub fn take(&mut self, from: &[u8]) -> Vec<Frame> {
+    pub fn take_queued(&mut self, from: &[u8]) -> Vec<Frame> {
         let Self { queue, pool, batch, counters, .. } = self;
         let mut frames = Vec::new();
         loop {

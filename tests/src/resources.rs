@@ -16,13 +16,13 @@ use crate::{Namespace, Testbed};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Resources {
     /// The number of open file descriptors of each type.
-    pub files: BTreeMap<String, usize>,
+    pub descriptors: BTreeMap<String, usize>,
     /// The number of threads.
     pub threads: usize,
     /// The devices in the host's namespace, heddle's private one and the containers'.
     pub devices: BTreeSet<String>,
     /// heddle's directories on the BPF file system.
-    pub pins: BTreeSet<String>,
+    pub bpf_pins: BTreeSet<String>,
 }
 
 /// BPF objects, by their ids.
@@ -38,9 +38,9 @@ pub struct BpfObjects {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Memory {
     /// Private resident memory (`RssAnon`).
-    pub anonymous: u64,
+    pub anon_bytes: u64,
     /// Shared resident memory (`RssShmem`): packet buffers and the MAC table.
-    pub shared: u64,
+    pub shared_bytes: u64,
 }
 
 impl Resources {
@@ -55,10 +55,10 @@ impl Resources {
         // heddle creates its private namespace on demand.
         names.extend(Netns::open(&private_netns).is_ok().then(|| private_netns.clone()));
         Self {
-            files: files(pid),
+            descriptors: count_descriptors(pid),
             threads: entries(format!("/proc/{pid}/task")).len(),
             devices: names.iter().flat_map(|name| devices(name)).collect(),
-            pins: entries(Path::new(xdp::MOUNT_POINT).join(xdp::OURS).join(private_netns)),
+            bpf_pins: entries(Path::new(xdp::MOUNT_POINT).join(xdp::OURS).join(private_netns)),
         }
     }
 }
@@ -81,7 +81,7 @@ impl BpfObjects {
     }
 
     /// How many of the recorded BPF programs and maps are still loaded in the kernel.
-    pub fn remaining(&self) -> (usize, usize) {
+    pub fn loaded_counts(&self) -> (usize, usize) {
         let programs =
             loaded_programs().flatten().filter(|program| self.programs.contains(&program.id()));
         let maps = loaded_maps().flatten().filter(|map| self.maps.contains(&map.id()));
@@ -93,17 +93,17 @@ impl Memory {
     /// Reads the current usage of a process.
     pub fn of(pid: u32) -> Self {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process");
-        let bytes = |name: &str| -> u64 {
+        let field_bytes = |name: &str| -> u64 {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
             let value = line.expect("a field of /proc/PID/status").trim().trim_end_matches(" kB");
             value.parse::<u64>().expect("a number") << 10
         };
-        Self { anonymous: bytes("RssAnon:"), shared: bytes("RssShmem:") }
+        Self { anon_bytes: field_bytes("RssAnon:"), shared_bytes: field_bytes("RssShmem:") }
     }
 }
 
 /// Counts the open file descriptors of a process by their target, without inode numbers.
-fn files(pid: u32) -> BTreeMap<String, usize> {
+fn count_descriptors(pid: u32) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for file in fs::read_dir(format!("/proc/{pid}/fd")).expect("the process").flatten() {
         // A descriptor that was closed meanwhile has no target.

@@ -13,7 +13,7 @@ use crate::{DEVICE, Namespace, heddle, output_with_input};
 /// Executes plug-ins from a private directory that links to heddle, or else from Debian's CNI plug-in directory.
 #[derive(Debug)]
 pub struct Runtime {
-    plugins: TempDir,
+    plugin_dir: TempDir,
 }
 
 pub(crate) const DEBIAN_PLUGINS: &str = "/usr/lib/cni";
@@ -21,9 +21,9 @@ pub(crate) const DEBIAN_PLUGINS: &str = "/usr/lib/cni";
 impl Runtime {
     /// Creates the directory, with a link to the binary under test.
     pub fn new() -> Self {
-        let plugins = tempfile::tempdir().unwrap();
-        symlink(heddle(), plugins.path().join("heddle")).unwrap();
-        Self { plugins }
+        let plugin_dir = tempfile::tempdir().unwrap();
+        symlink(heddle(), plugin_dir.path().join("heddle")).unwrap();
+        Self { plugin_dir }
     }
 
     /// Runs the plug-in that `config` names, for a container's `eth0`. Returns its JSON result or its JSON error.
@@ -44,26 +44,26 @@ impl Runtime {
 
     /// Like [`Runtime::run`], with only these environment variables and `CNI_PATH`.
     pub fn call(&self, variables: &[(&str, &str)], config: &Value) -> Result<Value, Value> {
-        let own_directory = self.plugins.path();
+        let plugin_dir = self.plugin_dir.path();
         let plugin = config["type"].as_str().expect("a plug-in");
-        let paths = [own_directory, Path::new(DEBIAN_PLUGINS)].map(|path| path.join(plugin));
+        let paths = [plugin_dir, Path::new(DEBIAN_PLUGINS)].map(|path| path.join(plugin));
         let plugin = paths.iter().find(|path| path.exists()).expect("the plug-in");
         let mut process = Command::new(plugin);
         process.envs(variables.iter().copied());
-        process.env("CNI_PATH", format!("{}:{DEBIAN_PLUGINS}", own_directory.display()));
+        process.env("CNI_PATH", format!("{}:{DEBIAN_PLUGINS}", plugin_dir.display()));
         run_plugin(&mut process, config)
     }
 
     /// Runs heddle as a netavark plug-in, which takes arguments in place of environment variables.
     pub fn run_with(&self, arguments: &[&str], input: &Value) -> Result<Value, Value> {
-        let mut process = Command::new(self.plugins.path().join("heddle"));
+        let mut process = Command::new(self.plugin_dir.path().join("heddle"));
         run_plugin(process.args(arguments), input)
     }
 
     /// As [`Runtime::run_with`], but returns the result and the text of standard error.
     pub fn run_with_warnings(&self, arguments: &[&str], input: &Value) -> (Value, String) {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let mut process = Command::new(self.plugins.path().join("heddle"));
+        let mut process = Command::new(self.plugin_dir.path().join("heddle"));
         let result =
             run_plugin(process.args(arguments).stderr(log.reopen().unwrap()), input).unwrap();
         (result, std::fs::read_to_string(log).unwrap())

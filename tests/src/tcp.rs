@@ -53,7 +53,7 @@ pub fn tcp_load(bed: &Testbed, client: &str, server: &str) -> Repeater<u64> {
 #[derive(Debug)]
 pub struct Streams {
     /// The bytes that each stream has received.
-    received: Arc<[AtomicU64; 3]>,
+    received_bytes: Arc<[AtomicU64; 3]>,
     is_stopping: Arc<AtomicBool>,
     thread: JoinHandle<Transfer>,
 }
@@ -61,8 +61,8 @@ pub struct Streams {
 impl Streams {
     /// Starts to send from client to server.
     pub fn start(pair: &Pair<'_>) -> Self {
-        let (received, is_stopping) = <(Arc<[AtomicU64; 3]>, Arc<AtomicBool>)>::default();
-        let (counters, stop) = (Arc::clone(&received), Arc::clone(&is_stopping));
+        let (received_bytes, is_stopping) = <(Arc<[AtomicU64; 3]>, Arc<AtomicBool>)>::default();
+        let (counters, stop) = (Arc::clone(&received_bytes), Arc::clone(&is_stopping));
         let (client, server, address) = (pair.client.reopen(), pair.server.reopen(), pair.address);
         let thread = thread::spawn(move || {
             let pair = Pair { client: &client, server: &server, address };
@@ -74,16 +74,16 @@ impl Streams {
             let watch = Watch { is_enough: &stop, received: &record, stall: TIMEOUT };
             tcp::bulk_with(&pair, &plan, &Cancel::new(), watch).unwrap()
         });
-        Self { received, is_stopping, thread }
+        Self { received_bytes, is_stopping, thread }
     }
 
     /// Waits until each stream has received another 128 KiB. Without that progress, TCP would double its
     /// retransmission timeout at each outage.
-    pub fn wait_for_each(&self) {
-        let read = || self.received.each_ref().map(|stream| stream.load(Relaxed));
-        let before = read();
+    pub fn wait_for_progress(&self) {
+        let read_counters = || self.received_bytes.each_ref().map(|stream| stream.load(Relaxed));
+        let old_bytes = read_counters();
         wait_until("every stream makes progress", || {
-            read().into_iter().zip(before).all(|(now, before)| now > before + (1 << 17))
+            read_counters().into_iter().zip(old_bytes).all(|(now, before)| now > before + (1 << 17))
         });
     }
 

@@ -54,8 +54,8 @@ impl Api {
         let local_blocks = self.daemon.borrow_mut().give_up(name)?;
         let Some(local_blocks) = local_blocks else { return Ok(false) };
         for block in local_blocks {
-            let request = self.daemon.borrow_mut().give_back(block);
-            self.require_grant(request).await?;
+            let release_request = self.daemon.borrow_mut().give_back(block);
+            self.require_grant(release_request).await?;
         }
         let (start, request) =
             (Instant::now(), AllocRequest::RemoveNetwork { name: name.to_owned() });

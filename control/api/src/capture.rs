@@ -31,7 +31,7 @@ pub(crate) enum CaptureState {
 
 impl CaptureState {
     /// The state after a request to stop.
-    pub(crate) fn ending(self) -> Self {
+    pub(crate) fn after_stop(self) -> Self {
         if self == Self::Off { Self::Off } else { Self::Ending }
     }
 }
@@ -48,7 +48,7 @@ struct ActiveCapture {
     daemon: Rc<RefCell<Daemon>>,
     state: Rc<Cell<CaptureState>>,
     capture: Option<Capture>,
-    chunks: Sender<Bytes>,
+    chunk_sender: Sender<Bytes>,
 }
 
 impl Api {
@@ -62,8 +62,8 @@ impl Api {
         let capture = Capture::start(self.daemon.borrow().switch(), &request)?;
         self.capture_state.set(CaptureState::On);
         let (daemon, state) = (Rc::clone(&self.daemon), Rc::clone(&self.capture_state));
-        let (chunks, client) = channel(QUEUE_LEN);
-        let active = ActiveCapture { daemon, state, capture: Some(capture), chunks };
+        let (chunk_sender, client) = channel(QUEUE_LEN);
+        let active = ActiveCapture { daemon, state, capture: Some(capture), chunk_sender };
         tokio::task::spawn_local(active.run());
         Ok(ApiResponse::stream("application/x-pcapng", client))
     }
@@ -72,7 +72,7 @@ impl Api {
         if self.capture_state.get() == CaptureState::Off {
             return Err(ApiResponse::error(StatusCode::NOT_FOUND, "no capture is running"));
         }
-        self.capture_state.set(self.capture_state.get().ending());
+        self.capture_state.set(self.capture_state.get().after_stop());
         Ok(ApiResponse::empty())
     }
 }
@@ -81,7 +81,7 @@ impl ActiveCapture {
     async fn run(mut self) {
         loop {
             let is_ending = self.state.get() == CaptureState::Ending;
-            let (blocks, is_over) = self.poll(is_ending);
+            let (blocks, is_over) = self.next_chunk(is_ending);
             if !blocks.is_empty() {
                 if !self.send(blocks).await {
                     return;
@@ -90,7 +90,7 @@ impl ActiveCapture {
                 tokio::task::yield_now().await;
             } else if is_ending || is_over {
                 break;
-            } else if timeout(POLL_INTERVAL, self.chunks.closed()).await.is_ok() {
+            } else if timeout(POLL_INTERVAL, self.chunk_sender.closed()).await.is_ok() {
                 return;
             }
         }
@@ -100,7 +100,7 @@ impl ActiveCapture {
     }
 
     /// Returns the next pcapng blocks, and whether the capture is over.
-    fn poll(&mut self, is_ending: bool) -> (Vec<u8>, bool) {
+    fn next_chunk(&mut self, is_ending: bool) -> (Vec<u8>, bool) {
         let Some(capture) = &mut self.capture else { return (Vec::new(), true) };
         let daemon = self.daemon.borrow();
         if is_ending {
@@ -112,7 +112,7 @@ impl ActiveCapture {
     /// Sends a chunk. Returns whether the client is still reading.
     async fn send(&self, chunk: Vec<u8>) -> bool {
         // A client that stops reading for this long is disconnected.
-        self.chunks.send_timeout(chunk.into(), CLIENT_TIMEOUT).await.is_ok()
+        self.chunk_sender.send_timeout(chunk.into(), CLIENT_TIMEOUT).await.is_ok()
     }
 
     /// Tells the workers to stop copying frames, and allows the next capture to start.

@@ -108,8 +108,8 @@ impl Api {
         };
         let (is_join, start) = (matches!(command, AdminCommand::Join(..)), Instant::now());
         // The daemon must not stay borrowed across the await.
-        let outcome = self.daemon.borrow().cluster().order(command);
-        match outcome.await.unwrap_or(Err(Error::Ended))? {
+        let pending_reply = self.daemon.borrow().cluster().order(command);
+        match pending_reply.await.unwrap_or(Err(Error::Ended))? {
             AdminReply::Done => {
                 if let Some(is_member) = membership {
                     self.wait_for_membership(is_member).await;

@@ -22,20 +22,20 @@ pub(crate) struct Recover {
 
 impl Api {
     pub(crate) async fn back_up_cluster(&self) -> Reply {
-        let outcome = self.daemon.borrow().cluster().backup();
-        respond(outcome).await
+        let pending_reply = self.daemon.borrow().cluster().backup();
+        respond(pending_reply).await
     }
 
     pub(crate) async fn rotate_ca(&self) -> Reply {
-        let outcome = self.daemon.borrow().cluster().rotate_ca();
-        respond(outcome).await
+        let pending_reply = self.daemon.borrow().cluster().rotate_ca();
+        respond(pending_reply).await
     }
 
     pub(crate) async fn recover_cluster(&self, body: Value) -> Reply {
         let Recover { backup } = body::parse(body)?;
         let (node_info, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
-        let outcome = self.daemon.borrow().cluster().recover(node_info, seeds, backup);
-        let response = respond(outcome).await?;
+        let pending_reply = self.daemon.borrow().cluster().recover(node_info, seeds, backup);
+        let response = respond(pending_reply).await?;
         self.wait_for_membership(true).await;
         Ok(response)
     }

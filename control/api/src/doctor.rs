@@ -35,8 +35,8 @@ pub struct ProbedPaths {
 
 impl Api {
     /// Handles `GET /v1/doctor`: returns the devices, ports, networks and peers that `heddle doctor` checks.
-    pub(crate) async fn setup(&self) -> Reply {
-        let mut setup = setup(&self.daemon.borrow());
+    pub(crate) async fn doctor_input(&self) -> Reply {
+        let mut setup = daemon_setup(&self.daemon.borrow());
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
         let netns = self.daemon.borrow().host().netns.clone();
         // Finding the owner of a port reads all of /proc, so requests are serialised.
@@ -62,7 +62,7 @@ impl Api {
     }
 }
 
-fn setup(daemon: &Daemon) -> Setup {
+fn daemon_setup(daemon: &Daemon) -> Setup {
     let (switch, cluster) = (daemon.switch(), show::cluster::View::of(daemon));
     let ports = show::ports::View::of(switch).ports.into_iter();
     let devices = ports.filter_map(host_device).collect();

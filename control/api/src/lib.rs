@@ -96,7 +96,7 @@ pub struct Api {
     /// Serialises path probes.
     probe_lock: Mutex<()>,
     /// Passes upgrade requests to the event loop.
-    upgrades: Option<UnboundedSender<UpgradeRequest>>,
+    upgrade_sender: Option<UnboundedSender<UpgradeRequest>>,
 }
 
 impl Api {
@@ -110,13 +110,13 @@ impl Api {
             capture_state: Rc::default(),
             doctor_lock: Mutex::default(),
             probe_lock: Mutex::default(),
-            upgrades: None,
+            upgrade_sender: None,
         }
     }
 
     /// Enables `/v1/upgrade`, whose requests are sent to `upgrades`.
     pub fn with_upgrades(self, upgrades: UnboundedSender<UpgradeRequest>) -> Self {
-        Self { upgrades: Some(upgrades), ..self }
+        Self { upgrade_sender: Some(upgrades), ..self }
     }
 
     /// Serves clients until `shutdown` is notified, lets pending responses finish and returns the socket.
@@ -151,7 +151,7 @@ impl Api {
             }
         }
         // End a running capture cleanly, so that its client gets a complete pcapng file.
-        api.capture_state.set(api.capture_state.get().ending());
+        api.capture_state.set(api.capture_state.get().after_stop());
         let drain = async { while clients.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, drain).await;
         socket
@@ -197,10 +197,10 @@ impl Api {
 
 /// Waits while `is_pending`, for at most `limit`. Returns false on a timeout.
 async fn wait_while(limit: Duration, is_pending: impl Fn() -> bool) -> bool {
-    let poll = async {
+    let poll_loop = async {
         while is_pending() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(limit, poll).await.is_ok()
+    tokio::time::timeout(limit, poll_loop).await.is_ok()
 }

@@ -20,13 +20,13 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Api {
     pub(crate) fn inspect(&self, status: StatusCode, kind: Kind, name: &str) -> Reply {
-        Ok(ApiResponse::with(status, self.daemon.borrow().inspect(kind, name)?))
+        Ok(ApiResponse::with_json(status, self.daemon.borrow().inspect(kind, name)?))
     }
 
     pub(crate) async fn create(&self, kind: Kind, mut body: Value) -> Reply {
         if kind == Kind::Network {
-            let request = self.daemon.borrow().needs(kind, &body);
-            if let Some(request) = request
+            let alloc_request = self.daemon.borrow().needs(kind, &body);
+            if let Some(request) = alloc_request
                 && let Grant::Network(network) = self.require_grant(request).await?
             {
                 return self.inspect(StatusCode::CREATED, kind, &network.name);
@@ -53,7 +53,7 @@ impl Api {
     }
 
     pub(crate) async fn update(&self, kind: Kind, name: &str, patch: Value) -> Reply {
-        let change = async |revision| match kind {
+        let compute_change = async |revision| match kind {
             Kind::Network => Ok(self.daemon.borrow().network_update(name, &patch)?),
             Kind::Service => {
                 let body = self.daemon.borrow().patch_defined_service(name, &patch)?;
@@ -63,7 +63,7 @@ impl Api {
             }
             _ => Ok(None),
         };
-        if !self.change_catalog(kind, name, change).await? {
+        if !self.change_catalog(kind, name, compute_change).await? {
             self.update_local(kind, name, patch).await?;
         } else if kind == Kind::Service {
             self.wait_for_service_removals().await;
@@ -98,8 +98,8 @@ impl Api {
     }
 
     async fn update_local(&self, kind: Kind, name: &str, patch: Value) -> Result<(), ApiResponse> {
-        let patched = self.daemon.borrow().patched(kind, name, &patch);
-        if let (Kind::Endpoint | Kind::Service, Some(mut patched)) = (kind, patched) {
+        let patched_body = self.daemon.borrow().patched(kind, name, &patch);
+        if let (Kind::Endpoint | Kind::Service, Some(mut patched)) = (kind, patched_body) {
             self.allocate_for(kind, &mut patched).await?;
         }
         match kind {

@@ -74,7 +74,7 @@ pub(crate) enum Event {
 
 impl<'a> RecordPath<'a> {
     /// Parses what follows `/v1/networks/`.
-    pub(crate) fn of(path: &'a str) -> Option<Self> {
+    pub(crate) fn parse(path: &'a str) -> Option<Self> {
         match path.split('/').collect::<Vec<_>>()[..] {
             [network, "records", table] => Some(Self { network, table, key: None }),
             [network, "records", table, key] => Some(Self { network, table, key: Some(key) }),
@@ -118,10 +118,10 @@ impl Api {
         let permit = Arc::clone(&self.watcher_slots).try_acquire_owned().map_err(|_| {
             ApiResponse::conflict(format!("at most {MAX_WATCHERS} clients can watch records"))
         })?;
-        let (lines, client) = channel(QUEUE_LEN);
+        let (line_sender, client) = channel(QUEUE_LEN);
         let (daemon, network, table) = (Rc::downgrade(&self.daemon), network.into(), table.into());
         tokio::task::spawn_local(async move {
-            Watch { daemon, network, table, lines }.run().await;
+            Watch { daemon, network, table, line_sender }.run().await;
             drop(permit);
         });
         Ok(ApiResponse::stream(JSON_LINES, client))
@@ -132,7 +132,7 @@ struct Watch {
     daemon: Weak<RefCell<Daemon>>,
     network: String,
     table: String,
-    lines: Sender<Bytes>,
+    line_sender: Sender<Bytes>,
 }
 
 impl Watch {
@@ -143,7 +143,7 @@ impl Watch {
         self.send(Event::Synced).await?;
         loop {
             tokio::select! {
-                () = self.lines.closed() => return None,
+                () = self.line_sender.closed() => return None,
                 result = changes.changed() => result.ok()?,
             }
             last_table = self.send_changes(&last_table).await?;
@@ -164,7 +164,7 @@ impl Watch {
 
     async fn send(&self, event: Event) -> Option<()> {
         let line = Bytes::from(format!("{}\n", json!(event)));
-        self.lines.send_timeout(line, CLIENT_TIMEOUT).await.ok()
+        self.line_sender.send_timeout(line, CLIENT_TIMEOUT).await.ok()
     }
 }
 

@@ -40,7 +40,7 @@ pub(crate) struct Stream(pub(crate) Receiver<Bytes>);
 impl ApiResponse {
     /// Status 200 with a JSON body.
     pub(crate) fn ok(body: impl Serialize) -> Self {
-        Self::with(StatusCode::OK, body)
+        Self::with_json(StatusCode::OK, body)
     }
 
     /// Status 200 with an empty object.
@@ -48,7 +48,7 @@ impl ApiResponse {
         Self::ok(json!({}))
     }
 
-    pub(crate) fn with(status: StatusCode, body: impl Serialize) -> Self {
+    pub(crate) fn with_json(status: StatusCode, body: impl Serialize) -> Self {
         match serde_json::to_value(body) {
             Ok(body) => Self { status, contents: Contents::Json(body) },
             Err(error) => Self::internal(format!("cannot encode response: {error}")),
@@ -62,7 +62,7 @@ impl ApiResponse {
 
     /// An error status with its message.
     pub(crate) fn error(status: StatusCode, error: impl Display) -> Self {
-        Self::problems(status, error.to_string(), &[])
+        Self::with_problems(status, error.to_string(), &[])
     }
 
     pub(crate) fn bad_request(error: impl Display) -> Self {
@@ -98,8 +98,8 @@ impl ApiResponse {
         Self::error(StatusCode::FORBIDDEN, error)
     }
 
-    fn problems(status: StatusCode, error: String, problems: &[Problem]) -> Self {
-        Self::with(status, json!({ "error": error, "problems": problems }))
+    fn with_problems(status: StatusCode, error: String, problems: &[Problem]) -> Self {
+        Self::with_json(status, json!({ "error": error, "problems": problems }))
     }
 
     /// Changes every string of a JSON body, including its keys.
@@ -163,7 +163,7 @@ impl From<Error> for ApiResponse {
                 return Self::internal(error);
             }
         };
-        Self::problems(status, error.to_string(), problems)
+        Self::with_problems(status, error.to_string(), problems)
     }
 }
 

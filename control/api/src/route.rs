@@ -1,5 +1,5 @@
 //! Request routing: maps a method and path to its handler and to the role that it requires.
-//! A new route requires the admin role unless `Target::role` says otherwise.
+//! A new route requires the admin role unless `Target::min_role` says otherwise.
 //! `openapi::routes` describes each route.
 
 use base::unix_socket::access::Role;
@@ -74,11 +74,11 @@ impl Api {
         if role == Role::Stranger {
             return ApiResponse::forbidden(Role::Viewer);
         }
-        let Some(target) = Target::of(path) else {
+        let Some(target) = Target::parse(path) else {
             let status = StatusCode::NOT_FOUND;
             return ApiResponse::error(status, format!("unknown API path `{path}`"));
         };
-        let required_role = target.role(&head.method);
+        let required_role = target.min_role(&head.method);
         if role < required_role {
             return ApiResponse::forbidden(required_role);
         }
@@ -114,7 +114,7 @@ impl Api {
             (&Method::GET, Target::Capture) => self.capture(query),
             (&Method::DELETE, Target::Capture) => self.end_capture(),
             (&Method::POST, Target::Explain) => self.explain(body).await,
-            (&Method::GET, Target::Doctor) => self.setup().await,
+            (&Method::GET, Target::Doctor) => self.doctor_input().await,
             (&Method::POST, Target::Doctor) => Ok(self.probe_paths().await),
             (&Method::GET, Target::Secrets) => {
                 Ok(ApiResponse::ok(Secrets::of(self.daemon.borrow().switch().ways())))
@@ -129,7 +129,7 @@ impl Api {
 
 impl<'a> Target<'a> {
     /// The minimum role. Read-only clients must not see packet contents or keys.
-    fn role(&self, method: &Method) -> Role {
+    fn min_role(&self, method: &Method) -> Role {
         match self {
             // Binding a cluster member to a swarm node requires root, because it can promote that member to manager.
             Self::Secrets | Self::Upgrade | Self::Swarm(Some("nodes")) => Role::Root,
@@ -155,8 +155,8 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn of(path: &'a str) -> Option<Self> {
-        if let Some(records) = path.strip_prefix("/v1/networks/").and_then(RecordPath::of) {
+    fn parse(path: &'a str) -> Option<Self> {
+        if let Some(records) = path.strip_prefix("/v1/networks/").and_then(RecordPath::parse) {
             return Some(Self::Records(records));
         }
         let mut parts = path.strip_prefix("/v1/")?.splitn(2, '/');
@@ -229,7 +229,7 @@ fn view(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
 fn stop(daemon: &Daemon, body: Value) -> Reply {
     let Stop { detach } = body::parse(body)?;
     daemon.ending().wish(if detach { ShutdownMode::Detach } else { ShutdownMode::Leave });
-    Ok(ApiResponse::with(StatusCode::ACCEPTED, json!({ "detach": detach })))
+    Ok(ApiResponse::with_json(StatusCode::ACCEPTED, json!({ "detach": detach })))
 }
 
 #[cfg(test)]
@@ -238,13 +238,13 @@ mod tests {
 
     #[test]
     fn known_paths_resolve_to_targets_and_others_do_not() {
-        assert_eq!(Target::of("/v1/ports"), Some(Target::Topic(Topic::Ports)));
-        assert_eq!(Target::of("/v1/networks"), Some(Target::Objects(Kind::Network)));
+        assert_eq!(Target::parse("/v1/ports"), Some(Target::Topic(Topic::Ports)));
+        assert_eq!(Target::parse("/v1/networks"), Some(Target::Objects(Kind::Network)));
         let object = Target::Object(Kind::Endpoint, "web-1");
-        assert_eq!(Target::of("/v1/endpoints/web-1"), Some(object));
-        assert_eq!(Target::of("/v1/reload"), Some(Target::Reload));
+        assert_eq!(Target::parse("/v1/endpoints/web-1"), Some(object));
+        assert_eq!(Target::parse("/v1/reload"), Some(Target::Reload));
         for unknown in ["/", "/v1", "/v1/", "/v2/ports", "/v1/ports/web-1", "/v1/stop/now"] {
-            assert_eq!(Target::of(unknown), None);
+            assert_eq!(Target::parse(unknown), None);
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::show::Topic;
 
-pub(crate) const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
+pub(crate) const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
     [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n";
 
 /// Runs a daemon with its API server for the duration of `client`.
@@ -88,7 +88,7 @@ impl Client {
 
 #[test]
 fn every_show_topic_is_served_and_can_be_formatted() {
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         for topic in Topic::ALL {
             let (status, body) = client.call(&format!("GET /v1/{}", topic.name()), "").await;
             assert_eq!(status, 200, "{body}");
@@ -103,7 +103,7 @@ fn every_show_topic_is_served_and_can_be_formatted() {
 
 #[test]
 fn endpoints_can_be_created_updated_and_deleted() {
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         let endpoint = r#"{"network": "web", "name": "x", "kind": "memory"}"#;
         let (status, created_body) = client.call("POST /v1/endpoints", endpoint).await;
         assert_eq!((status, &created_body["origin"]), (201, &json!("api")));
@@ -121,7 +121,7 @@ fn endpoints_can_be_created_updated_and_deleted() {
 
 #[test]
 fn invalid_requests_get_specific_statuses_and_problems() {
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         let (status, body) = client.call("POST /v1/networks", r#"{"nane": "db"}"#).await;
         assert_eq!(status, 422);
         let problem = &body["problems"][0];
@@ -132,14 +132,14 @@ fn invalid_requests_get_specific_statuses_and_problems() {
         assert_eq!(client.call("GET /v1/nothing", "").await.0, 404);
         assert_eq!(client.call("GET /v1/fdb?limit=all", "").await.0, 400);
         assert_eq!(client.call("POST /v1/stop", r#"{"dettach": true}"#).await.0, 400);
-        let oversized = " ".repeat(body::MAX_BODY_BYTES + 1);
-        assert_eq!(client.call("POST /v1/networks", &oversized).await.0, 413);
+        let oversized_body = " ".repeat(body::MAX_BODY_BYTES + 1);
+        assert_eq!(client.call("POST /v1/networks", &oversized_body).await.0, 413);
     });
 }
 
 #[test]
 fn slow_clients_do_not_block_other_requests() {
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         let head = b"POST /v1/networks HTTP/1.1\r\nhost: heddle\r\ncontent-length: 99\r\n\r\n{";
         let mut slow_clients = Vec::new();
         for _ in 0..67 {
@@ -151,7 +151,7 @@ fn slow_clients_do_not_block_other_requests() {
 
 #[test]
 fn malformed_http_gets_400_and_the_server_continues() {
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         for garbage in [&b"\0\xff\xfe\r\n\r\n"[..], b"GET\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n"] {
             assert_eq!(client.send(garbage).await.0, 400);
         }
@@ -161,17 +161,17 @@ fn malformed_http_gets_400_and_the_server_continues() {
 
 #[test]
 fn stop_request_triggers_shutdown() {
-    with_server(FILE, async |client, daemon| {
-        let ending = daemon.borrow().ending();
+    with_server(CONFIG, async |client, daemon| {
+        let shutdown = daemon.borrow().ending();
         let (status, body) = client.call("POST /v1/stop", r#"{"detach": true}"#).await;
         assert_eq!((status, body), (202, json!({ "detach": true })));
-        assert_eq!(ending.wished().await, ShutdownMode::Detach);
+        assert_eq!(shutdown.wished().await, ShutdownMode::Detach);
     });
 }
 
 #[test]
 fn only_one_trace_runs_at_a_time() {
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         let (stream, status) = client.stream("/v1/trace?filter=tcp").await;
         assert_eq!(status, 200);
         assert_eq!(client.call("GET /v1/trace", "").await.0, 409);
@@ -185,7 +185,7 @@ fn only_one_trace_runs_at_a_time() {
 
 #[test]
 fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         assert_eq!(client.call("DELETE /v1/capture", "").await.0, 404);
         for (query, expected) in [
             ("port=web-9", "web-9"),
@@ -223,7 +223,7 @@ fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
 
 #[test]
 fn removing_a_port_ends_its_capture() {
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         let endpoint = r#"{"network": "web", "name": "x", "kind": "memory"}"#;
         assert_eq!(client.call("POST /v1/endpoints", endpoint).await.0, 201);
         let (mut stream, status) = client.stream("/v1/capture?port=x&buffer=131072").await;
@@ -260,8 +260,8 @@ fn value() -> impl Strategy<Value = Value> {
 }
 
 /// Returns a function that handles a request of a role without a socket, and returns its status.
-fn handler() -> impl Fn(&Method, &str, String, Role) -> StatusCode {
-    let TestDaemon { daemon, directory } = TestDaemon::new(FILE);
+fn status_handler() -> impl Fn(&Method, &str, String, Role) -> StatusCode {
+    let TestDaemon { daemon, directory } = TestDaemon::new(CONFIG);
     let api = Api::new(Rc::new(RefCell::new(daemon)));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     move |method, path, body, role| {
@@ -274,14 +274,14 @@ fn handler() -> impl Fn(&Method, &str, String, Role) -> StatusCode {
 
 #[test]
 fn arbitrary_request_bodies_cause_no_server_error() {
-    let status = handler();
+    let status_of = status_handler();
     let methods = [Method::GET, Method::POST, Method::PATCH, Method::DELETE, Method::PUT];
     let paths = ["networks", "endpoints", "networks/x", "endpoints/x", "networks/web", "stop"];
     let requests =
         (prop::sample::select(methods.to_vec()), prop::sample::select(paths.to_vec()), value());
     let mut runner = TestRunner::new(Config::with_cases(257));
     let result = runner.run(&requests, |(method, path, body)| {
-        let status = status(&method, path, body.to_string(), Role::Root);
+        let status = status_of(&method, path, body.to_string(), Role::Root);
         prop_assert_ne!(status, StatusCode::INTERNAL_SERVER_ERROR);
         Ok(())
     });
@@ -290,7 +290,7 @@ fn arbitrary_request_bodies_cause_no_server_error() {
 
 #[test]
 fn each_route_requires_its_minimum_role() {
-    let status = handler();
+    let status = status_handler();
     for (method, path, minimum_role) in [
         (Method::GET, "ports", Role::Viewer),
         (Method::GET, "cluster", Role::Viewer),

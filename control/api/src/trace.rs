@@ -47,7 +47,7 @@ struct Trace {
     readers: Vec<RingReader>,
     /// The number of packets still to report; `None` is unlimited.
     remaining_packets: Option<u64>,
-    lines: Sender<Bytes>,
+    line_sender: Sender<Bytes>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -64,9 +64,9 @@ impl Api {
             ApiResponse::conflict("a trace is already running; only one can run at a time")
         })?;
         let readers = install_tracers(&self.daemon.borrow(), filter)?;
-        let (lines, client) = channel(QUEUE_LEN);
+        let (line_sender, client) = channel(QUEUE_LEN);
         let daemon = Rc::clone(&self.daemon);
-        let trace = Trace { daemon, readers, remaining_packets, lines, _permit: permit };
+        let trace = Trace { daemon, readers, remaining_packets, line_sender, _permit: permit };
         tokio::task::spawn_local(trace.run());
         Ok(ApiResponse::stream(JSON_LINES, client))
     }
@@ -89,16 +89,16 @@ impl Trace {
     /// Streams traces until the client disconnects or the count is reached. Dropping the ring readers then stops tracing in the workers.
     async fn run(mut self) {
         let (mut names, mut labels) = Default::default();
-        let mut names_updated: Option<Instant> = None;
+        let mut names_read_at: Option<Instant> = None;
         while self.remaining_packets != Some(0) {
-            if timeout(POLL_INTERVAL, self.lines.closed()).await.is_ok() {
+            if timeout(POLL_INTERVAL, self.line_sender.closed()).await.is_ok() {
                 return;
             }
-            if names_updated.is_none_or(|time| time.elapsed() > NAMES_TTL) {
+            if names_read_at.is_none_or(|time| time.elapsed() > NAMES_TTL) {
                 let daemon = self.daemon.borrow();
                 let model = daemon.switch().inventory.model();
                 (names, labels) = (Names::of(model), Labels::of(model));
-                names_updated = Some(Instant::now());
+                names_read_at = Some(Instant::now());
             }
             for packet in self.poll(&names, &labels) {
                 if !self.send(packet).await {
@@ -124,7 +124,7 @@ impl Trace {
         self.remaining_packets = self.remaining_packets.map(|count| count - 1);
         let line = Bytes::from(format!("{packet}\n"));
         // A client that stops reading for this long is disconnected.
-        self.lines.send_timeout(line, CLIENT_TIMEOUT).await.is_ok()
+        self.line_sender.send_timeout(line, CLIENT_TIMEOUT).await.is_ok()
     }
 }
 
@@ -170,17 +170,17 @@ mod tests {
         let (mut producer, ring) = RingBuffer::new(67);
         let mut reader = RingReader { worker: 0, ring, current_packet: Vec::new() };
         let (at, port) = (Nanos(7), PortId(1));
-        let entered =
+        let ingress_event =
             TraceEvent::Entered { at, port, len: 60, layers: Layers::default(), head: [0; HEAD] };
-        let unknown = TraceEvent::Unknown(MacAddr([2; 6]));
-        for record in [entered, TraceEvent::Admitted, unknown, entered] {
+        let unknown_event = TraceEvent::Unknown(MacAddr([2; 6]));
+        for record in [ingress_event, TraceEvent::Admitted, unknown_event, ingress_event] {
             producer.push(record).unwrap();
         }
-        assert_eq!(reader.poll(), [[entered, TraceEvent::Admitted, unknown]]);
+        assert_eq!(reader.poll(), [[ingress_event, TraceEvent::Admitted, unknown_event]]);
         // The second packet may still get more events.
         producer.push(TraceEvent::Admitted).unwrap();
         assert!(reader.poll().is_empty());
-        assert_eq!(reader.poll(), [[entered, TraceEvent::Admitted]]);
+        assert_eq!(reader.poll(), [[ingress_event, TraceEvent::Admitted]]);
         assert!(reader.poll().is_empty());
     }
 }

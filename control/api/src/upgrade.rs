@@ -24,7 +24,7 @@ impl Api {
         let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();
         // If no event loop receives upgrade requests, the request is dropped and waiting for its result fails.
-        let upgrades = self.upgrades.as_ref();
+        let upgrades = self.upgrade_sender.as_ref();
         let _ = upgrades.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
         let result = outcome.await.map_err(|_| ApiResponse::conflict("heddle is shutting down"))?;
         result.map(ApiResponse::ok).map_err(ApiResponse::conflict)

@@ -82,10 +82,10 @@ impl<K, V> Map<K, V> {
     {
         let start = self.chunk_index(key);
         let chunks = self.chunks.get(start..).unwrap_or_default();
-        let skipped =
+        let skip_count =
             chunks.first().map_or(0, |chunk| chunk.partition_point(|(k, _)| k.borrow() < key));
         let entries = chunks.iter().flat_map(|chunk| chunk.iter());
-        entries.skip(skipped).map(|(key, value)| (key, value))
+        entries.skip(skip_count).map(|(key, value)| (key, value))
     }
 
     /// The last entry whose key is at most `key`.
@@ -124,8 +124,8 @@ impl<K: Ord, V: PartialEq> Map<K, V> {
                 (Some(_), None) => Ordering::Less,
                 (None, _) => Ordering::Greater,
             };
-            let old = order.is_le().then(|| old.take()).flatten();
-            let new = order.is_ge().then(|| new.take()).flatten();
+            let old = order.is_le().then(|| old.next_entry()).flatten();
+            let new = order.is_ge().then(|| new.next_entry()).flatten();
             let (key, _) = old.or(new)?;
             Some((key, old.map(|(_, value)| value), new.map(|(_, value)| value)))
         });
@@ -148,7 +148,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
         self.chunks.first()?.get(self.offset)
     }
 
-    fn take(&mut self) -> Option<&'a (K, V)> {
+    fn next_entry(&mut self) -> Option<&'a (K, V)> {
         let entry = self.peek()?;
         self.offset += 1;
         if self.peek().is_none() {
@@ -322,8 +322,8 @@ mod tests {
         let mut new = old.clone();
         (0..67).for_each(|key| _ = new.insert(2 * key + 1, 0.0));
         new.remove(&150_000);
-        let compared = new.changes(&old).count();
-        assert!((68..3 * MAX_CHUNK_LEN).contains(&compared), "{compared}");
+        let compared_count = new.changes(&old).count();
+        assert!((68..3 * MAX_CHUNK_LEN).contains(&compared_count), "{compared_count}");
     }
 
     #[test]

@@ -71,7 +71,7 @@ pub fn owner(protocol: u8, port: u16) -> Option<String> {
 }
 
 fn owner_of_inode(inode: u64) -> Option<String> {
-    let link = format!("socket:[{inode}]");
+    let socket_link = format!("socket:[{inode}]");
     let is_process = |entry: &fs::DirEntry| {
         entry.file_name().to_str().is_some_and(|id| id.parse::<u32>().is_ok())
     };
@@ -79,7 +79,7 @@ fn owner_of_inode(inode: u64) -> Option<String> {
     let process = processes.find(|process| {
         let files = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
         let mut targets = files.filter_map(|file| fs::read_link(file.path()).ok());
-        targets.any(|target| target.as_os_str() == &*link)
+        targets.any(|target| target.as_os_str() == &*socket_link)
     })?;
     let name = fs::read_to_string(process.path().join("comm")).ok()?;
     Some(format!("{} (pid {})", name.trim(), process.file_name().to_string_lossy()))

@@ -33,7 +33,7 @@ pub trait Trust: Debug + Send + Sync + 'static {
 pub struct TlsEndpoint {
     provider: Arc<CryptoProvider>,
     resolver: Arc<CertResolver>,
-    protocol: &'static [u8],
+    alpn_protocol: &'static [u8],
 }
 
 /// The certificate that this host presents in new connections.
@@ -41,12 +41,12 @@ pub struct TlsEndpoint {
 struct CertResolver(RwLock<Arc<CertifiedKey>>);
 
 impl TlsEndpoint {
-    /// An endpoint that presents `certified` and negotiates `protocol` by ALPN.
-    pub fn new(certified: CertifiedKey, protocol: &'static [u8]) -> Self {
+    /// An endpoint that presents `certified` and negotiates `alpn_protocol` by ALPN.
+    pub fn new(certified: CertifiedKey, alpn_protocol: &'static [u8]) -> Self {
         let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
         let provider = Arc::new(CryptoProvider { kx_groups, ..default_provider() });
         let resolver = Arc::new(CertResolver(RwLock::new(Arc::new(certified))));
-        Self { provider, resolver, protocol }
+        Self { provider, resolver, alpn_protocol }
     }
 
     /// Replaces the certificate for all later connections.
@@ -60,7 +60,7 @@ impl TlsEndpoint {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(self.verifier(trust))
             .with_cert_resolver(Arc::clone(&self.resolver) as _);
-        server.alpn_protocols = vec![self.protocol.to_vec()];
+        server.alpn_protocols = vec![self.alpn_protocol.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         Ok(Arc::new(server))
@@ -73,7 +73,7 @@ impl TlsEndpoint {
             .dangerous()
             .with_custom_certificate_verifier(self.verifier(trust))
             .with_client_cert_resolver(Arc::clone(&self.resolver) as _);
-        client.alpn_protocols = vec![self.protocol.to_vec()];
+        client.alpn_protocols = vec![self.alpn_protocol.to_vec()];
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
         Ok(Arc::new(client))
@@ -85,20 +85,20 @@ impl TlsEndpoint {
 }
 
 impl CertResolver {
-    fn certified(&self) -> Arc<CertifiedKey> {
+    fn certified_key(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl ResolvesServerCert for CertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.certified())
+        Some(self.certified_key())
     }
 }
 
 impl ResolvesClientCert for CertResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.certified())
+        Some(self.certified_key())
     }
 
     fn has_certs(&self) -> bool {

@@ -87,11 +87,11 @@ impl Client {
     ) -> Result<(), E> {
         self.runtime.block_on(async {
             let mut signals = Signals::listen()?;
-            let mut body = self.inner.open(&format!("{path}?{query}")).await?;
+            let mut body = self.inner.open_stream(&format!("{path}?{query}")).await?;
             let mut was_interrupted = false;
             loop {
                 tokio::select! {
-                    chunk = self.inner.chunk(&mut body) => match chunk? {
+                    chunk = self.inner.next_chunk(&mut body) => match chunk? {
                         Some(chunk) => consume(&chunk)?,
                         None => return Ok(()),
                     },
@@ -139,28 +139,28 @@ impl AsyncClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, Error> {
-        let exchange = async { self.read(self.send(method, path, body).await?).await };
+        let exchange = async { self.read_response(self.send(method, path, body).await?).await };
         let result = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
         result.map_err(|_| Error::Timeout(RESPONSE_TIMEOUT))?
     }
 
     /// Opens a streamed response for reading by line.
     pub async fn lines(&self, path: &str) -> Result<Lines<'_>, Error> {
-        Ok(Lines { client: self, body: self.open(path).await?, text: Vec::new() })
+        Ok(Lines { client: self, body: self.open_stream(path).await?, buffer: Vec::new() })
     }
 
     /// Sends a GET request and returns the body as a stream.
-    async fn open(&self, path: &str) -> Result<Incoming, Error> {
+    async fn open_stream(&self, path: &str) -> Result<Incoming, Error> {
         let response = self.send(Method::GET, path, None).await?;
         if response.status().is_success() {
             return Ok(response.into_body());
         }
-        Err(error_from_response(response.status(), &self.json(response).await?))
+        Err(error_from_response(response.status(), &self.json_body(response).await?))
     }
 
-    async fn chunk(&self, body: &mut Incoming) -> Result<Option<Bytes>, Error> {
+    async fn next_chunk(&self, body: &mut Incoming) -> Result<Option<Bytes>, Error> {
         let Some(frame) = body.frame().await else { return Ok(None) };
-        let frame = frame.map_err(|error| self.disconnected(error))?;
+        let frame = frame.map_err(|error| self.disconnect_error(error))?;
         Ok(Some(frame.into_data().unwrap_or_default()))
     }
 
@@ -174,28 +174,28 @@ impl AsyncClient {
             .await
             .map_err(|source| Error::Unreachable { socket: self.socket.clone(), source })?;
         let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|e| self.disconnected(e))?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(|e| self.disconnect_error(e))?;
         tokio::spawn(connection);
         let body = body.map(Value::to_string).unwrap_or_default();
         let request = Request::builder().method(method).uri(path).header("host", "heddle");
         let request = request.body(Full::new(Bytes::from(body)))?;
-        sender.send_request(request).await.map_err(|e| self.disconnected(e))
+        sender.send_request(request).await.map_err(|e| self.disconnect_error(e))
     }
 
-    async fn read(&self, response: Response<Incoming>) -> Result<Value, Error> {
+    async fn read_response(&self, response: Response<Incoming>) -> Result<Value, Error> {
         let status = response.status();
-        let body = self.json(response).await?;
+        let body = self.json_body(response).await?;
         if status.is_success() { Ok(body) } else { Err(error_from_response(status, &body)) }
     }
 
     /// The whole body of a response; null if it is not JSON.
-    async fn json(&self, response: Response<Incoming>) -> Result<Value, Error> {
+    async fn json_body(&self, response: Response<Incoming>) -> Result<Value, Error> {
         let body =
-            response.into_body().collect().await.map_err(|error| self.disconnected(error))?;
+            response.into_body().collect().await.map_err(|error| self.disconnect_error(error))?;
         Ok(serde_json::from_slice(&body.to_bytes()).unwrap_or(Value::Null))
     }
 
-    fn disconnected(&self, source: hyper::Error) -> Error {
+    fn disconnect_error(&self, source: hyper::Error) -> Error {
         Error::Disconnected { socket: self.socket.clone(), source }
     }
 }
@@ -204,19 +204,19 @@ impl AsyncClient {
 pub struct Lines<'h> {
     client: &'h AsyncClient,
     body: Incoming,
-    text: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Lines<'_> {
     /// The next line; `None` after the last.
     pub async fn next(&mut self) -> Result<Option<String>, Error> {
         loop {
-            if let Some(end) = self.text.iter().position(|&byte| byte == b'\n') {
-                let line: Vec<u8> = self.text.drain(..=end).collect();
+            if let Some(end) = self.buffer.iter().position(|&byte| byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Ok(Some(String::from_utf8_lossy(&line).trim_end().to_owned()));
             }
-            match self.client.chunk(&mut self.body).await? {
-                Some(chunk) => self.text.extend_from_slice(&chunk),
+            match self.client.next_chunk(&mut self.body).await? {
+                Some(chunk) => self.buffer.extend_from_slice(&chunk),
                 None => return Ok(None),
             }
         }

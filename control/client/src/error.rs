@@ -11,7 +11,7 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    #[error("cannot connect to heddle at {}: {source}; {}", socket.display(), advice(source))]
+    #[error("cannot connect to heddle at {}: {source}; {}", socket.display(), connect_hint(source))]
     Unreachable { socket: PathBuf, source: io::Error },
     #[error("{}: API connection lost: {source}", socket.display())]
     Disconnected { socket: PathBuf, source: hyper::Error },
@@ -48,7 +48,7 @@ impl Error {
     }
 }
 
-fn advice(error: &io::Error) -> &'static str {
+fn connect_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
             "is heddle running? Use --api to specify its socket"

@@ -130,8 +130,8 @@ pub fn parse_flags<'f>(
         #[command(flatten)]
         keys: ServiceKeys,
     }
-    let words = flags.map(|(flag, value)| format!("--{flag}={value}"));
-    let result = Flags::try_parse_from(words);
+    let arguments = flags.map(|(flag, value)| format!("--{flag}={value}"));
+    let result = Flags::try_parse_from(arguments);
     // Only the first line of a clap error is the message; the rest is usage text.
     let first_line =
         |error: clap::Error| error.to_string().lines().next().unwrap_or_default().to_owned();

@@ -34,7 +34,7 @@ use crate::rpc::ErrorResponse;
 use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
 /// The number of hosts in the fuzzed cluster. Host 1 receives all fuzz input.
-const HOSTS: u64 = 5;
+const HOST_COUNT: u64 = 5;
 /// The boot epoch (restart counter) of the fuzzed host. Most messages are accepted only if they carry it.
 const BOOT_EPOCH: u64 = 7;
 /// An upper bound of the messages that one input and the due timers may cause.
@@ -46,7 +46,7 @@ const MAX_MESSAGES: usize = 64;
 /// # Panics
 /// If the detector sends too many messages, or sends to or reports a non-member.
 pub fn hear(mut script: &[u8]) {
-    let hosts: BTreeSet<_> = (1..=HOSTS).map(HostId).collect();
+    let hosts: BTreeSet<_> = (1..=HOST_COUNT).map(HostId).collect();
     let mut now = Duration::ZERO;
     let mut detector = Detector::new(HostId(1), BOOT_EPOCH, now);
     detector.set_members(&hosts, now);
@@ -62,12 +62,12 @@ pub fn hear(mut script: &[u8]) {
         let _ = detector.receive(message, now);
         detector.handle_timeout(now);
         assert!(detector.next_deadline() > now);
-        let sent = detector.take_outgoing();
-        assert!(sent.len() <= MAX_MESSAGES, "{} messages", sent.len());
-        for (to, message) in sent {
+        let outgoing = detector.take_outgoing();
+        assert!(outgoing.len() <= MAX_MESSAGES, "{} messages", outgoing.len());
+        for (to, message) in outgoing {
             assert!(hosts.contains(&to) && message.len() <= MAX_MESSAGE_BYTES);
         }
-        for change in detector.changes() {
+        for change in detector.take_changes() {
             assert!(hosts.contains(&change.host));
         }
     }
@@ -83,7 +83,7 @@ pub fn serve(script: &str) {
     for (serial, line) in (1..).zip(script.lines()) {
         let time = Duration::from_secs(serial);
         if let Ok(op) = serde_json::from_str::<AllocRequest>(line) {
-            let host = HostId(serial % HOSTS + 1);
+            let host = HostId(serial % HOST_COUNT + 1);
             let session = Session { generation: serial, start: BOOT_EPOCH };
             let request = Request { host, session, serial, asks: vec![op] };
             let reply = state.apply(Command { time, wish: RaftOperation::Serve(request) });
@@ -151,9 +151,9 @@ pub(crate) fn new_replica(
     boot_epoch: u64,
 ) -> Result<ReplicaStore, Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    let presented = CertificateParams::default().self_signed(&key)?;
+    let self_signed = CertificateParams::default().self_signed(&key)?;
     let claims = HostClaims { host, role: Role::Worker };
-    let certificate = ca.issue(presented.der(), claims, since_epoch())?;
+    let certificate = ca.issue(self_signed.der(), claims, since_epoch())?;
     let key = PrivateKeyDer::try_from(key.serialize_der()).expect("it was just written");
     let key = any_supported_type(&key).expect("it is of P-256");
     let signer = RecordSigner::new(certificate, &*key).expect("it is of P-256");

@@ -28,9 +28,9 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tokio::sync::{oneshot, watch};
 
-const DATA_KEY: &str = "data/";
-const ENDPOINT_KEY: &str = "endpoint/";
-const FAILING_KEY: &str = "failing/";
+const DATA_PREFIX: &str = "data/";
+const ENDPOINT_PREFIX: &str = "endpoint/";
+const FAILING_PREFIX: &str = "failing/";
 
 /// An endpoint in an overlay network, as published by its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,12 +132,12 @@ impl Item {
     /// The key, which is unique among a host's records in one network.
     pub(crate) fn key(&self) -> String {
         match self {
-            Self::Endpoint(EndpointRecord { name, .. }) => format!("{ENDPOINT_KEY}{name}"),
+            Self::Endpoint(EndpointRecord { name, .. }) => format!("{ENDPOINT_PREFIX}{name}"),
             Self::Service(service) => format!("service/{}", service.name()),
             Self::Failing(FailingBackend { service, backend, .. }) => {
-                format!("{FAILING_KEY}{service}/{backend}")
+                format!("{FAILING_PREFIX}{service}/{backend}")
             }
-            Self::Data(DataRecord { table, key, .. }) => format!("{DATA_KEY}{table}/{key}"),
+            Self::Data(DataRecord { table, key, .. }) => format!("{DATA_PREFIX}{table}/{key}"),
         }
     }
 
@@ -192,18 +192,18 @@ impl Records {
 
     /// The failing backends, by service.
     pub fn failing(&self) -> impl Iterator<Item = &FailingBackend> {
-        self.failing_from("")
+        self.failing_from_key("")
     }
 
     /// The failing backends of one service.
     pub fn failing_of(&self, service: &str) -> impl Iterator<Item = &FailingBackend> {
-        self.failing_from(&format!("{service}/"))
+        self.failing_from_key(&format!("{service}/"))
             .take_while(move |backend| backend.service == service)
     }
 
     /// The plugin data records in the tables named `table`, in key order.
     pub fn data<'a>(&'a self, table: &'a str) -> impl Iterator<Item = &'a DataRecord> {
-        self.iter_from(format!("{DATA_KEY}{table}/")).map_while(move |item| match item {
+        self.iter_from(format!("{DATA_PREFIX}{table}/")).map_while(move |item| match item {
             Item::Data(record) if record.table == table => Some(record),
             _ => None,
         })
@@ -230,12 +230,12 @@ impl Records {
     }
 
     fn endpoints_from(&self, name: &str) -> impl Iterator<Item = &EndpointRecord> + use<'_> {
-        let items = self.iter_from(format!("{ENDPOINT_KEY}{name}"));
+        let items = self.iter_from(format!("{ENDPOINT_PREFIX}{name}"));
         items.map_while(|item| if let Item::Endpoint(record) = item { Some(record) } else { None })
     }
 
-    fn failing_from(&self, prefix: &str) -> impl Iterator<Item = &FailingBackend> + use<'_> {
-        let items = self.iter_from(format!("{FAILING_KEY}{prefix}"));
+    fn failing_from_key(&self, prefix: &str) -> impl Iterator<Item = &FailingBackend> + use<'_> {
+        let items = self.iter_from(format!("{FAILING_PREFIX}{prefix}"));
         items.map_while(|item| if let Item::Failing(failing) = item { Some(failing) } else { None })
     }
 }
@@ -257,7 +257,7 @@ impl FromIterator<EndpointRecord> for Records {
 pub(crate) struct LocalRecordsWatch(watch::Sender<Option<Rc<LocalRecords>>>);
 
 impl LocalRecordsWatch {
-    pub(crate) fn put(&self, records: LocalRecords) {
+    pub(crate) fn publish(&self, records: LocalRecords) {
         self.0.send_replace(Some(Rc::new(records)));
     }
 

@@ -173,7 +173,7 @@ impl State {
     /// Applies a committed command.
     pub fn apply(&mut self, Command { time, wish: operation }: Command) -> Reply {
         let now = self.clock.advance(time);
-        self.roster.note_command(version::required_version(&operation));
+        self.roster.record_version(version::required_version(&operation));
         match operation {
             RaftOperation::Serve(request) => self.apply_request(request, now),
             RaftOperation::Change(change) => Reply::Changed(self.apply_change(change, now)),
@@ -205,7 +205,7 @@ impl State {
     }
 
     /// The members that are bound to a swarm node, with their addresses.
-    pub(crate) fn members_of(&self, node: &SwarmObject) -> Vec<(HostId, SocketAddr)> {
+    pub(crate) fn members_on_node(&self, node: &SwarmObject) -> Vec<(HostId, SocketAddr)> {
         let members = self.roster.members().iter();
         let bound_members = members.filter(|(host, _)| self.catalog.is_on_swarm_node(**host, node));
         bound_members.map(|(host, member)| (*host, member.address)).collect()
@@ -219,7 +219,7 @@ impl State {
     /// Whether a step of the gossip key rotation is due at the leader's `time`.
     pub(crate) fn is_key_rotation_due(&self, time: Duration) -> bool {
         let mut clock = self.clock;
-        self.keyring.is_due(clock.advance(time))
+        self.keyring.is_rotation_due(clock.advance(time))
     }
 
     fn apply_change(&mut self, change: Change, now: Duration) -> Result<HostId, MembershipError> {

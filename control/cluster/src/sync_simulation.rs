@@ -25,7 +25,7 @@ use super::fuzz::new_replica;
 use super::node::lifecycle::NodeEvent;
 use super::node::record_sync::SyncTasks;
 use super::raft::types::Random;
-use super::records::relays::{RELAY_THRESHOLD, sources};
+use super::records::relays::{RELAY_THRESHOLD, sync_sources};
 use super::records::replica::{ReplicaStore, SyncRequest, SyncResponse, SyncTransport};
 use super::records::{EndpointRecord, Item, LocalRecords, LocalRecordsWatch, Records};
 use super::simulation::{for_each_seed, run_seeded, seeds};
@@ -145,7 +145,7 @@ struct Daemon {
     sync_tasks: SyncTasks,
     _event_task: JoinSet<()>,
     /// Ends the pending long polls when the daemon stops.
-    end: Rc<Notify>,
+    shutdown: Rc<Notify>,
 }
 
 struct SimulatedTransport {
@@ -164,7 +164,7 @@ impl SyncTransport for SimulatedTransport {
         let (replica, end) = {
             let daemons = self.world.daemons.borrow();
             let daemon = daemons.get(&self.to)?;
-            (Rc::clone(&daemon.replica), Rc::clone(&daemon.end))
+            (Rc::clone(&daemon.replica), Rc::clone(&daemon.shutdown))
         };
         let response = tokio::select! {
             biased;
@@ -225,7 +225,7 @@ impl World {
 
     fn start(self: &Rc<Self>, host: HostId) {
         if let Some(daemon) = self.daemons.borrow_mut().remove(&host) {
-            daemon.end.notify_waiters();
+            daemon.shutdown.notify_waiters();
         }
         self.hosts[&host].borrow_mut().remote_records.clear();
         self.last_boot_epoch.update(|epoch| epoch + 1);
@@ -243,8 +243,8 @@ impl World {
                 }
             }
         });
-        let end = Rc::default();
-        let daemon = Daemon { replica, local_records, sync_tasks, _event_task: consumer, end };
+        let shutdown = Rc::default();
+        let daemon = Daemon { replica, local_records, sync_tasks, _event_task: consumer, shutdown };
         self.daemons.borrow_mut().insert(host, daemon);
         self.publish(host);
         self.report_networks(host);
@@ -255,7 +255,7 @@ impl World {
         self.owners.borrow_mut().extend(state.endpoints.keys().map(|key| (key.1.clone(), host)));
         let records =
             LocalRecords { records: state.records().collect(), networks: state.networks.clone() };
-        self.daemons.borrow()[&host].local_records.put(records);
+        self.daemons.borrow()[&host].local_records.publish(records);
     }
 
     /// Reports a host's networks to the managers, which notify its peers after random delays.
@@ -280,7 +280,7 @@ impl World {
         let Some(Daemon { replica, sync_tasks, .. }) = daemons.get_mut(&host) else { return };
         let changed_hosts = replica.set_peers(Some(peers.clone()), members.stays(host));
         let sources =
-            sources(host, &peers, &BTreeSet::new(), self.scenario.relay_threshold).into_iter();
+            sync_sources(host, &peers, &BTreeSet::new(), self.scenario.relay_threshold).into_iter();
         let sources = sources.map(|(host, scopes)| (host, (SocketAddr::from(([0; 4], 0)), scopes)));
         let connect = |to, _| {
             Ok::<_, ()>(SimulatedTransport { local: host, to, world: Rc::clone(self), last: None })
@@ -320,13 +320,13 @@ impl World {
             if Random.gen_range(0..100) < scenario.network_change_percent {
                 self.change_networks()
             } else {
-                self.change()
+                self.change_endpoint()
             }
         }
     }
 
     /// Adds, changes or removes an endpoint of a random host.
-    fn change(self: &Rc<Self>) {
+    fn change_endpoint(self: &Rc<Self>) {
         let host = HostId(Random.gen_range(1..=self.scenario.hosts));
         let mut state = self.hosts[&host].borrow_mut();
         match (Random.gen_range(0..3), state.endpoints.keys().choose(&mut Random).cloned()) {
@@ -359,7 +359,7 @@ impl World {
     }
 
     /// Checks that each host has exactly the records of its networks.
-    fn check(&self) {
+    fn check_records(&self) {
         assert_eq!(*self.violations.borrow(), []);
         for (local, host) in &self.hosts {
             let Host { networks, remote_records, .. } = &*host.borrow();
@@ -401,7 +401,7 @@ fn simulate(seed: u64, scenario: Scenario) -> (Duration, usize) {
         }
         hosts.iter().for_each(|host| world.start(*host));
         sleep(SETTLE_TIME).await;
-        world.check();
+        world.check_records();
         world.delays.take();
         world.bytes_sent.set(0);
         let started = Instant::now();
@@ -410,19 +410,19 @@ fn simulate(seed: u64, scenario: Scenario) -> (Duration, usize) {
         sleep(SETTLE_TIME).await;
         let seconds = usize::try_from(started.elapsed().as_secs()).unwrap();
         let bytes_per_second = world.bytes_sent.get() / hosts.len() / seconds;
-        world.check();
+        world.check_records();
         let mut delays = world.delays.take();
         delays.sort_unstable();
         world.partitioned.borrow_mut().extend(hosts.iter().filter(|_| Random.gen_range(0..3) == 0));
         world.run_changes(scenario.time / 3).await;
         world.partitioned.take();
         sleep(SETTLE_TIME).await;
-        world.check();
+        world.check_records();
         sleep(scenario.idle_time).await;
-        (0..10).for_each(|_| world.change());
+        (0..10).for_each(|_| world.change_endpoint());
         world.change_networks();
         sleep(SETTLE_TIME).await;
-        world.check();
+        world.check_records();
         (delays.get(delays.len() * 99 / 100).copied().unwrap_or_default(), bytes_per_second)
     })
 }

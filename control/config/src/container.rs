@@ -9,7 +9,7 @@ use crate::document::values::{MAX_NAME_LEN, is_name};
 pub const PODMAN_PREFIX: &str = "podman-";
 const PLUGIN_PREFIXES: [&str; 3] = ["cni-", "docker-", PODMAN_PREFIX];
 /// The minimum number of hexadecimal digits at the end of an endpoint name that a plug-in generated.
-const ID_LEN: usize = 12;
+const MIN_HEX_ID_LEN: usize = 12;
 /// The suffix of a Kubernetes pod's DNS alias, which keeps the alias from shadowing a public domain.
 const POD_SUFFIX: &str = ".pod";
 /// How many characters at the end of a pod's name survive truncation, because they distinguish replicas.
@@ -39,9 +39,9 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
         let namespace = namespace.get(..MAX_NAME_LEN / 2).unwrap_or(namespace);
         let (head, tail) =
             name.split_at_checked(name.len().saturating_sub(POD_NAME_KEPT_SUFFIX_LEN))?;
-        let kept_suffix = format!("{tail}.{namespace}{POD_SUFFIX}");
-        let head = head.get(..MAX_NAME_LEN.checked_sub(kept_suffix.len())?).unwrap_or(head);
-        alias = format!("{head}{kept_suffix}");
+        let alias_suffix = format!("{tail}.{namespace}{POD_SUFFIX}");
+        let head = head.get(..MAX_NAME_LEN.checked_sub(alias_suffix.len())?).unwrap_or(head);
+        alias = format!("{head}{alias_suffix}");
     }
     Some(alias).filter(|alias| is_name(alias))
 }
@@ -51,7 +51,7 @@ pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
 pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
     let id = endpoint.rsplit('-').next()?;
     let is_generated = PLUGIN_PREFIXES.iter().any(|prefix| endpoint.starts_with(prefix))
-        && id.len() >= ID_LEN
+        && id.len() >= MIN_HEX_ID_LEN
         && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     let alias = aliases.first().filter(|alias| is_generated && !is_label(alias))?;
     let pod = alias.strip_suffix(POD_SUFFIX).and_then(|pod| pod.rsplit_once('.'));
@@ -66,9 +66,9 @@ mod tests {
     fn different_labels_have_different_valid_aliases() {
         assert_eq!(label_alias("a.b", "c"), "c.a.b._label");
         assert_eq!(label_alias("b", "c.a"), "79a58310db3b1084._label");
-        let long = "v".repeat(67);
+        let long_value = "v".repeat(67);
         for (key, value) in
-            [("app", ""), ("", "web"), ("kubernetes.io/os", "linux"), ("app", &long)]
+            [("app", ""), ("", "web"), ("kubernetes.io/os", "linux"), ("app", &long_value)]
         {
             let alias = label_alias(key, value);
             assert!(is_name(&alias) && is_label(&alias), "{alias}");

@@ -126,7 +126,7 @@ impl Config {
         })?;
         let root = Node::from_toml(root);
         let mut problems = Vec::new();
-        let config = read(&root, &mut problems);
+        let config = read_config(&root, &mut problems);
         if problems.is_empty() {
             let networks = table_list(&root, "network", &mut problems).iter();
             let routings =
@@ -146,8 +146,8 @@ pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Resu
         bytes.clear();
         let file = std::fs::File::open(path)?;
         // Read one byte beyond the limit, to detect an oversized file.
-        let limit = u64::try_from(MAX_FILE_BYTES + 1).unwrap_or(u64::MAX);
-        (&file).take(limit).read_to_end(&mut bytes)?;
+        let max_bytes = u64::try_from(MAX_FILE_BYTES + 1).unwrap_or(u64::MAX);
+        (&file).take(max_bytes).read_to_end(&mut bytes)?;
         let metadata = file.metadata()?;
         // Don't wait if the modification time is missing or in the future, or for a pipe.
         let file_age = metadata.modified().ok().filter(|_| metadata.is_file());
@@ -173,25 +173,25 @@ pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Resu
 /// Parses the document, or returns its syntax errors up to `SYNTAX_ERROR_WINDOW` bytes after the first.
 /// The parser's cost grows with the number of errors and with the length of the text.
 fn parse_toml(text: &str) -> Result<Spanned<DeTable<'_>>, Vec<toml::de::Error>> {
-    let errors_until = |end: usize| {
-        let start = &text[..text.floor_char_boundary(end)];
-        let mut errors = DeTable::parse_recoverable(start).1;
+    let errors_in_prefix = |end: usize| {
+        let text_prefix = &text[..text.floor_char_boundary(end)];
+        let mut errors = DeTable::parse_recoverable(text_prefix).1;
         // Truncating the text causes spurious errors near its end.
         let is_before_cut = |error: &toml::de::Error| {
-            error.span().is_some_and(|span| span.end + 1024 < start.len())
+            error.span().is_some_and(|span| span.end + 1024 < text_prefix.len())
         };
-        errors.retain(|error| start.len() == text.len() || is_before_cut(error));
+        errors.retain(|error| text_prefix.len() == text.len() || is_before_cut(error));
         errors
     };
     if text.len() > SYNTAX_ERROR_WINDOW {
-        let errors = errors_until(SYNTAX_ERROR_WINDOW);
+        let errors = errors_in_prefix(SYNTAX_ERROR_WINDOW);
         if errors.len() >= MAX_PROBLEMS {
             return Err(errors);
         }
     }
     DeTable::parse(text).map_err(|first_error| {
         let errors =
-            errors_until(first_error.span().map_or(0, |span| span.end) + SYNTAX_ERROR_WINDOW);
+            errors_in_prefix(first_error.span().map_or(0, |span| span.end) + SYNTAX_ERROR_WINDOW);
         if errors.is_empty() { vec![first_error] } else { errors }
     })
 }
@@ -203,15 +203,15 @@ fn syntax_problem(error: &toml::de::Error) -> (std::ops::Range<usize>, Problem) 
 }
 
 /// Reads the whole tree. The result is valid only if no problem was added.
-pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Config {
+pub(crate) fn read_config(root: &Node, problems: &mut Vec<Problem>) -> Config {
     let settings = Fields::read(root, Path::default(), &ROOT, problems, |fields| {
         let underlay = fields.table(RootKeys::underlay, Underlay::read).flatten();
-        let encryption = |fields: &mut Fields<'_>| Encryption::read(fields, underlay.as_ref());
+        let read_encryption = |fields: &mut Fields<'_>| Encryption::read(fields, underlay.as_ref());
         Config {
             host: fields.table(RootKeys::host, Host::read).unwrap_or_default(),
             outside: fields.table(RootKeys::outside, Outside::read).unwrap_or_default(),
             cluster: fields.table(RootKeys::cluster, Cluster::read).unwrap_or_default(),
-            encryption: fields.table(RootKeys::encryption, encryption).unwrap_or_default(),
+            encryption: fields.table(RootKeys::encryption, read_encryption).unwrap_or_default(),
             underlay,
             ..Config::default()
         }
@@ -226,11 +226,11 @@ pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Config {
     }
     // The order matters: each kind of object may refer to the kinds read before it. Services precede ports, which must not use VIPs.
     config.peers = reader.read_all(RootKeys::peer, Peer::read, ObjectValidator::add_peer);
-    reader.names(RootKeys::peer).for_each(|name| reader.validator.tunnels.declare_peer(name));
+    reader.table_names(RootKeys::peer).for_each(|name| reader.validator.tunnels.declare_peer(name));
     config.sas = reader.read_all(RootKeys::sa, Sa::read, ObjectValidator::add_sa);
     config.networks =
         reader.read_all(RootKeys::network, Network::read, ObjectValidator::add_network);
-    reader.names(RootKeys::network).for_each(|name| reader.validator.declare_network(name));
+    reader.table_names(RootKeys::network).for_each(|name| reader.validator.declare_network(name));
     config.services =
         reader.read_all(RootKeys::service, Service::read, ObjectValidator::add_service);
     config.ports = reader.read_all(RootKeys::port, Port::read, ObjectValidator::add_port);
@@ -271,7 +271,7 @@ impl<'a> ObjectReader<'a> {
     }
 
     /// The names of all tables under `[[key]]`, including the invalid ones.
-    fn names(&self, key: Key<Table>) -> impl Iterator<Item = &'a str> + use<'a> {
+    fn table_names(&self, key: Key<Table>) -> impl Iterator<Item = &'a str> + use<'a> {
         table_list(self.root, key.spec.name, &mut Vec::new()).iter().map(name_of)
     }
 }

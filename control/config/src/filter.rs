@@ -18,7 +18,7 @@ use thiserror::Error;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum FilterError {
-    #[error("unknown filter condition `{0}`: expected {CONDITIONS}")]
+    #[error("unknown filter condition `{0}`: expected {CONDITION_SYNTAX}")]
     Unknown(String),
     #[error("`{word}` needs a value: expected {expected}")]
     Missing { word: String, expected: &'static str },
@@ -30,7 +30,7 @@ pub enum FilterError {
     Contradiction(String),
 }
 
-const CONDITIONS: &str = "`port NAME`, `mac MAC`, `host ADDRESS`, `l4 port NUMBER`, `arp`, `ip`, \
+const CONDITION_SYNTAX: &str = "`port NAME`, `mac MAC`, `host ADDRESS`, `l4 port NUMBER`, `arp`, `ip`, \
                        `ip6`, `tcp`, `udp`, `icmp` or `icmp6`";
 const MAC_SYNTAX: &str = "a MAC address like 02:42:0a:00:09:41";
 const HOST_SYNTAX: &str = "an IPv4 or IPv6 address";
@@ -49,17 +49,17 @@ pub fn parse_filter<S: AsRef<str>>(
     let mut filter = Filter::default();
     while let Some(mut word) = words.next() {
         if word == "and" && filter != Filter::default() {
-            word = argument(words, word, CONDITIONS)?;
+            word = next_argument(words, word, CONDITION_SYNTAX)?;
         }
         let is_repeated = match word {
             "port" => {
-                let name = argument(words, word, "the name of a port")?;
+                let name = next_argument(words, word, "the name of a port")?;
                 let port = find_port(name).ok_or_else(|| FilterError::NoPort(name.to_owned()))?;
                 filter.port.replace(port).is_some()
             }
             "mac" => filter.mac.replace(parse_argument(words, word, MAC_SYNTAX)?).is_some(),
             "host" => filter.host.replace(parse_argument(words, word, HOST_SYNTAX)?).is_some(),
-            "l4" => match argument(words, word, L4_SYNTAX)? {
+            "l4" => match next_argument(words, word, L4_SYNTAX)? {
                 "port" => {
                     word = "l4 port";
                     filter.l4_port.replace(parse_argument(words, word, L4_SYNTAX)?).is_some()
@@ -89,7 +89,7 @@ pub fn parse_filter<S: AsRef<str>>(
 }
 
 /// The word that follows the keyword `word`.
-fn argument<'a>(
+fn next_argument<'a>(
     words: &mut impl Iterator<Item = &'a str>,
     word: &str,
     expected: &'static str,
@@ -102,8 +102,8 @@ fn parse_argument<'a, T: FromStr>(
     word: &str,
     expected: &'static str,
 ) -> Result<T, FilterError> {
-    let found = argument(words, word, expected)?;
-    found.parse().map_err(|_| invalid_value(word, found, expected))
+    let argument_text = next_argument(words, word, expected)?;
+    argument_text.parse().map_err(|_| invalid_value(word, argument_text, expected))
 }
 
 fn invalid_value(word: &str, found: &str, expected: &'static str) -> FilterError {
@@ -116,10 +116,10 @@ mod tests {
 
     use super::*;
 
-    const WEB_1: PortId = PortId(7);
+    const WEB_1_PORT: PortId = PortId(7);
 
     fn parse_words(words: &[&str]) -> Result<Filter, FilterError> {
-        parse_filter(words, &|name| (name == "web-1").then_some(WEB_1))
+        parse_filter(words, &|name| (name == "web-1").then_some(WEB_1_PORT))
     }
 
     fn parse(text: &str) -> Result<Filter, FilterError> {
@@ -131,7 +131,7 @@ mod tests {
         let match_all = Filter::default();
         for (text, filter) in [
             ("", match_all),
-            ("port web-1", Filter { port: Some(WEB_1), ..match_all }),
+            ("port web-1", Filter { port: Some(WEB_1_PORT), ..match_all }),
             (
                 "mac 02:42:0a:00:09:41",
                 Filter { mac: Some(MacAddr([2, 0x42, 10, 0, 9, 65])), ..match_all },

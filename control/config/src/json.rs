@@ -59,8 +59,8 @@ impl Schema {
     /// Returns an error for each key of a JSON object that this schema lacks. The parsers of peers, remotes and services ignore such keys.
     pub fn unknown_keys(&'static self, json: &serde_json::Value) -> Vec<Problem> {
         let keys = json.as_object().into_iter().flat_map(serde_json::Map::keys);
-        let problem = |key: &String| unknown_key(self, Path::default().key(key), key);
-        keys.filter(|key| !self.has(key)).map(problem).collect()
+        let to_problem = |key: &String| unknown_key(self, Path::default().key(key), key);
+        keys.filter(|key| !self.has(key)).map(to_problem).collect()
     }
 }
 

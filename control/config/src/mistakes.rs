@@ -8,30 +8,30 @@ impl Config {
     pub fn mistakes(&self) -> Vec<String> {
         let networks = self.networks.iter().map(|object| ("network", &object.name, &object.acl));
         let ports = self.ports.iter().map(|object| ("port", &object.name, &object.acl));
-        let rules = networks.chain(ports).flat_map(|(kind, name, acl)| {
+        let rule_warnings = networks.chain(ports).flat_map(|(kind, name, acl)| {
             let problems = malformed_addresses(acl.as_deref());
             problems.into_iter().map(move |problem| format!("{kind} `{name}`: {}", problem.advice))
         });
         let device = &self.outside.device;
-        let device = (nft_identifier(device) != *device).then(|| {
+        let device_warning = (nft_identifier(device) != *device).then(|| {
             format!(
                 "outside.device: nftables cannot name a table {device:?}, so heddle's is `{}`; use letters, \
                  digits, `_`, `.` and `-`, and start with a letter",
                 nft_identifier(device)
             )
         });
-        rules.chain(device).collect()
+        rule_warnings.chain(device_warning).collect()
     }
 }
 
 /// Reports the names in access rules that look like mistyped IPv4 addresses.
 pub fn malformed_addresses(acl: Option<&[Rule]>) -> Vec<Problem> {
-    let is_mistyped = |name: &&str| {
+    let looks_like_ipv4 = |name: &&str| {
         name.contains('.') && name.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit())
     };
     let rules = acl.into_iter().flatten().enumerate();
     let problems = rules.flat_map(|(index, rule)| {
-        rule.names().filter(is_mistyped).map(move |name| {
+        rule.names().filter(looks_like_ipv4).map(move |name| {
             let advice = format!(
                 "`{name}` in the rule \"{rule}\" is not an address; write four numbers up to 255 without leading zeroes"
             );

@@ -20,27 +20,27 @@ impl Daemon {
     /// have this name, the first is returned.
     pub fn inspect(&self, kind: Kind, name: &str) -> Result<Value, Error> {
         let (model, shared) = (self.local.model(), self.cluster.shared());
-        let applied = kind.inspect(model, name);
+        let applied_json = kind.inspect(model, name);
         let json = match kind {
             Kind::Remote => {
                 let stored = self.local.object(kind, name);
-                let stored = stored.and_then(|object| kind::remote(model, object.body()));
+                let stored = stored.and_then(|object| kind::find_remote(model, object.body()));
                 let is_in_file = |remote: &&Arc<Remote>| {
                     remote.origin == Origin::File && remote.spec.name.as_deref() == Some(name)
                 };
                 let remote = stored.or_else(|| model.remotes.values().find(is_in_file));
                 remote.map(|remote| kind::remote_json(remote))
             }
-            Kind::Endpoint => applied.map(|mut json| {
+            Kind::Endpoint => applied_json.map(|mut json| {
                 let port = self.switch().ports.port(model.endpoints[name].id);
                 if let Some(reason) = port.and_then(Port::reason) {
                     json["waiting"] = reason.into();
                 }
                 json
             }),
-            Kind::Service => applied.or_else(|| shared.inspect_defined_service(model, name)),
-            Kind::Network => applied.or_else(|| shared.inspect_network(name)),
-            Kind::Peer => applied,
+            Kind::Service => applied_json.or_else(|| shared.inspect_defined_service(model, name)),
+            Kind::Network => applied_json.or_else(|| shared.inspect_network(name)),
+            Kind::Peer => applied_json,
         };
         json.ok_or_else(|| Error::NotFound { kind, name: name.to_owned() })
     }
@@ -61,7 +61,7 @@ impl Daemon {
         if kind == Kind::Service {
             shared.allocate_vip(&self.local, &mut body)?;
         }
-        let object = kind.stored(body);
+        let object = kind.to_stored(body);
         let name = object.name().to_owned();
         shared.check_not_remote(self.local.model(), kind, &name)?;
         let in_cluster = kind == Kind::Network && shared.network_definition(&name).is_some();
@@ -88,7 +88,7 @@ impl Daemon {
         if kind == Kind::Service {
             self.cluster.shared().allocate_vip(&self.local, &mut body)?;
         }
-        let object = kind.stored(body);
+        let object = kind.to_stored(body);
         check_ports(self.local.model(), &object)?;
         self.local.set_object(&mut self.cluster.state, kind, name, Some(object))?;
         tracing::info!(%kind, name, "changed");
@@ -100,14 +100,14 @@ impl Daemon {
     /// Except after [`Error::Switch`], an error means that nothing was removed.
     pub fn remove(&mut self, kind: Kind, name: &str) -> Result<(), Error> {
         self.editable_body(kind, name)?;
-        let mut users = kind.users(self.local.model(), name);
+        let mut dependents = kind.dependents(self.local.model(), name);
         if kind == Kind::Network {
             let remote_objects = self.cluster.object_labels(&self.local);
-            users.retain(|user| !remote_objects.contains(user));
+            dependents.retain(|user| !remote_objects.contains(user));
         }
-        if !users.is_empty() {
-            users.truncate(MAX_LISTED_USERS);
-            return Err(Error::InUse { kind, name: name.to_owned(), users });
+        if !dependents.is_empty() {
+            dependents.truncate(MAX_LISTED_USERS);
+            return Err(Error::InUse { kind, name: name.to_owned(), users: dependents });
         }
         if kind == Kind::Network {
             self.cluster.clear_network(&mut self.local, name);

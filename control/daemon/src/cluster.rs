@@ -117,7 +117,7 @@ impl ClusterSync {
     }
 
     pub(crate) fn next_service_removal(&self) -> Option<Instant> {
-        self.services.closing.values().min().copied()
+        self.services.reset_deadlines.values().min().copied()
     }
 
     pub(crate) fn poll_probes(
@@ -141,7 +141,7 @@ impl ClusterSync {
             match event {
                 ClusterEvent::Cluster(view) => {
                     self.apply_view(local, view);
-                    (self.state.should_retry, has_new_view) = (true, true);
+                    (self.state.retry_rejected, has_new_view) = (true, true);
                 }
                 ClusterEvent::Said(host, RemoteRecords { records, awaited, is_cut, hold }) => {
                     if is_cut {
@@ -193,8 +193,8 @@ impl ClusterSync {
     fn apply_view(&mut self, local: &mut LocalState, view: View) {
         let state = &mut self.state;
         let shares_network = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
-        let departed = state.hosts.records.extract_if(.., |host, _| !shares_network(host));
-        let departed = departed.map(|(host, _)| host).collect();
+        let departed_records = state.hosts.records.extract_if(.., |host, _| !shares_network(host));
+        let departed = departed_records.map(|(host, _)| host).collect();
         self.services.retain_hosts(shares_network);
         state.hosts.retain_members(&view);
         state.tunnels.invalidate();
@@ -296,12 +296,12 @@ impl ClusterSync {
             services.invalidate();
         }
         self.apply_pending(local);
-        if std::mem::take(&mut self.state.should_retry) {
+        if std::mem::take(&mut self.state.retry_rejected) {
             if !self.topology.rejected_peers.is_empty() {
                 self.apply_view(local, self.state.shared.view.clone());
             }
-            let rejected = self.topology.rejected_endpoints.keys().cloned();
-            self.topology.pending_endpoints.extend(rejected);
+            let rejected_keys = self.topology.rejected_endpoints.keys().cloned();
+            self.topology.pending_endpoints.extend(rejected_keys);
             self.services.retry_excluded();
             self.apply_pending(local);
         }

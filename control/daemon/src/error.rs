@@ -18,7 +18,7 @@ pub(crate) const MAX_LISTED_USERS: usize = 5;
 pub enum Error {
     #[error("{0}")]
     Config(#[from] Report),
-    #[error("invalid {kind}: {}", list(problems))]
+    #[error("invalid {kind}: {}", join_errors(problems))]
     Invalid { kind: Kind, problems: Vec<Problem> },
     /// The keys of the file's `[[sa]]` tables are unusable.
     #[error(transparent)]
@@ -65,7 +65,7 @@ pub enum Error {
     #[error("the {kind} `{name}` is in use ({}): remove them first", users.join(", "))]
     InUse { kind: Kind, name: String, users: Vec<String> },
     /// IDs or addresses cannot be allocated.
-    #[error("{}", list(.0))]
+    #[error("{}", join_errors(.0))]
     Plan(Vec<PlanError>),
     #[error(transparent)]
     Store(#[from] store::Error),
@@ -73,7 +73,7 @@ pub enum Error {
     Switch(SwitchError),
 }
 
-pub(crate) fn list<T: ToString>(errors: &[T]) -> String {
+pub(crate) fn join_errors<T: ToString>(errors: &[T]) -> String {
     errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 

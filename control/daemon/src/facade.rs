@@ -152,7 +152,7 @@ impl Daemon {
 
     /// The number of new endpoints on live hosts that this host's reachability probes failed to reach in time.
     pub fn unreached_in_cluster(&self) -> u64 {
-        self.cluster.state.probes.timeouts
+        self.cluster.state.probes.timeout_count
     }
 
     /// When the next reachability probe for a new remote endpoint is due; call [`greet`](Self::greet) then.
@@ -272,7 +272,7 @@ impl Daemon {
 
     /// Registers an allocation request that is about to be sent to the managers.
     pub fn wait(&self) -> PendingGrant {
-        self.cluster.state.begin_request()
+        self.cluster.state.register_waiter()
     }
 
     /// Applies a grant from the managers, so that the next change can use it.

@@ -30,9 +30,9 @@ pub fn remove_service(daemon: &Rc<RefCell<Daemon>>, name: &str) -> Pending<()> {
 
 /// Updates a service with [`Daemon::update`], after resetting the connections of the ports that it loses.
 pub fn update_service(daemon: &Rc<RefCell<Daemon>>, name: &str, patch: Value) -> Pending<()> {
-    let next = service_with_fewer_ports(&daemon.borrow(), name, &patch);
+    let next_spec = service_with_fewer_ports(&daemon.borrow(), name, &patch);
     let name = name.to_owned();
-    let services = next.map(|next| (name.clone(), Some(next))).into_iter().collect();
+    let services = next_spec.map(|next| (name.clone(), Some(next))).into_iter().collect();
     after_connection_resets(daemon, services, move |daemon| {
         daemon.update(Kind::Service, &name, patch)
     })
@@ -81,8 +81,8 @@ fn after_connection_resets<T: 'static>(
     let live_daemon = move || daemon.upgrade().filter(|daemon| !daemon.borrow().has_handed_over);
     spawn_local(async move {
         loop {
-            let waiting = live_daemon()?.borrow_mut().local.close_services(&services);
-            let Some(due) = waiting.into_values().min() else { break };
+            let deadlines = live_daemon()?.borrow_mut().local.close_services(&services);
+            let Some(due) = deadlines.into_values().min() else { break };
             sleep_until(due.into()).await;
         }
         let daemon = live_daemon()?;

@@ -18,7 +18,7 @@ pub(crate) struct KeyExchange {
     pub(crate) sa_batches: Option<UnboundedReceiver<Batch>>,
     spec: KeyingSpec,
     /// The thread's state when it was stopped, for the rollback of a hot restart.
-    saved: Saved,
+    saved_state: Saved,
 }
 
 impl KeyExchange {
@@ -27,19 +27,19 @@ impl KeyExchange {
         let workers = u8::try_from(workers).unwrap_or(u8::MAX);
         let (thread, sa_batches) = Thread::start(identity, workers, saved)?;
         let (fingerprint, sa_batches) = (identity.fingerprint(), Some(sa_batches));
-        let (spec, saved) = Default::default();
-        Ok(Self { fingerprint, thread, sa_batches, spec, saved })
+        let (spec, saved_state) = Default::default();
+        Ok(Self { fingerprint, thread, sa_batches, spec, saved_state })
     }
 
     /// Stops the thread and returns its state.
     pub(crate) fn stop(&mut self) -> Saved {
-        self.saved = self.thread.save();
-        self.saved.clone()
+        self.saved_state = self.thread.save();
+        self.saved_state.clone()
     }
 
     /// Starts a new thread from the state that [`stop`](Self::stop) saved.
     pub(crate) fn restart(&mut self, identity: &Identity, workers: usize) -> Result<(), Error> {
-        *self = Self::start(identity, workers, self.saved.clone())?;
+        *self = Self::start(identity, workers, self.saved_state.clone())?;
         Ok(())
     }
 
@@ -65,31 +65,31 @@ pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
     let (model, static_sas) = (switch.inventory.model(), &switch.manual);
     let networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let networks: Vec<_> = networks.collect();
-    let encrypted: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
+    let encrypted_ids: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
     // Any peer may relay clients of published ports to this host's endpoints, even a peer with no endpoint in the network.
     let mut with_published_ports = networks.iter().filter(|network| network.publishes);
     let needs_all_peers =
         with_published_ports.any(|network| model.endpoints_of(&network.spec.name).next().is_some());
     let peers = model.peers.values();
-    let peers = peers.filter(|peer| needs_all_peers || !peer.segments.is_disjoint(&encrypted));
+    let peers = peers.filter(|peer| needs_all_peers || !peer.segments.is_disjoint(&encrypted_ids));
     let peers = peers.filter(|peer| !static_sas.iter().any(|sa| sa.spec.peer == peer.spec.name));
     let peers = peers.filter_map(|peer| {
         let fingerprint = peer.spec.fingerprint?;
         Some(Peer { id: PeerId::from(&**peer), address: peer.spec.address, fingerprint })
     });
     let address = model.underlay.as_ref().map(|underlay| underlay.address);
-    let inbound = static_sas.iter().filter(|sa| sa.spec.direction == Direction::In);
+    let inbound_sas = static_sas.iter().filter(|sa| sa.spec.direction == Direction::In);
     // An underlay on sockets receives ESP only inside UDP.
     let uses_sockets = config.underlay.as_ref().is_some_and(|spec| spec.io != Transport::AfXdp);
     let mut policy = config.encryption.policy;
     policy.udp_encap = policy.udp_encap.or(uses_sockets.then_some(true));
     KeyingSpec {
         // Without an encrypted network, the thread does not listen.
-        address: address.filter(|address| !address.is_unspecified() && !encrypted.is_empty()),
+        address: address.filter(|address| !address.is_unspecified() && !encrypted_ids.is_empty()),
         port: config.encryption.port,
         hosts: model.peers.values().map(|peer| peer.spec.address).collect(),
         peers: peers.collect(),
         policy,
-        taken: inbound.map(|sa| sa.spec.spi).collect(),
+        taken: inbound_sas.map(|sa| sa.spec.spi).collect(),
     }
 }

@@ -52,8 +52,8 @@ impl Kind {
                 let mut json = peer.spec.to_json();
                 json["origin"] = json!(peer.origin);
                 let networks = model.networks.values();
-                let attached = networks.filter(|network| peer.segments.contains(&network.id));
-                json["networks"] = attached.map(|network| &*network.spec.name).collect();
+                let peer_networks = networks.filter(|network| peer.segments.contains(&network.id));
+                json["networks"] = peer_networks.map(|network| &*network.spec.name).collect();
                 json
             }),
             Self::Service => model.services.get(name).map(|service| {
@@ -80,7 +80,7 @@ impl Kind {
 
     /// The objects that prevent a removal: a network's endpoints, remotes and services, or a peer's
     /// remotes.
-    pub(crate) fn users(self, model: &Model, name: &str) -> Vec<String> {
+    pub(crate) fn dependents(self, model: &Model, name: &str) -> Vec<String> {
         let label = |remote: &Arc<Remote>| remote.spec.to_string();
         match self {
             Self::Network => {
@@ -101,7 +101,7 @@ impl Kind {
         }
     }
 
-    pub(crate) fn stored(self, body: Value) -> Stored {
+    pub(crate) fn to_stored(self, body: Value) -> Stored {
         match self {
             Self::Peer => Stored::Peer(body),
             Self::Network => Stored::Network(body),
@@ -121,7 +121,7 @@ impl Kind {
         }
     }
 
-    pub(crate) fn removal(self, name: &str) -> Edit {
+    pub(crate) fn removal_edit(self, name: &str) -> Edit {
         let name = name.to_owned();
         match self {
             Self::Peer => Edit::RemovePeer(name),
@@ -134,7 +134,7 @@ impl Kind {
 
     /// The incremental model update from an object's `old` to its `new` body. `None` if a body is invalid, and for networks, which need a
     /// full plan because other objects depend on them.
-    pub(crate) fn step(self, old: Option<&Stored>, new: Option<&Stored>) -> Option<Step> {
+    pub(crate) fn model_step(self, old: Option<&Stored>, new: Option<&Stored>) -> Option<Step> {
         fn read<T>(
             stored: Option<&Stored>,
             from_json: impl Fn(Value) -> Result<T, Vec<Problem>>,
@@ -225,7 +225,7 @@ pub(crate) fn is_caused_by(error: &PlanError, object: &Stored) -> bool {
 }
 
 /// The applied remote that a stored body describes.
-pub(crate) fn remote<'m>(model: &'m Model, body: &Value) -> Option<&'m Arc<Remote>> {
+pub(crate) fn find_remote<'m>(model: &'m Model, body: &Value) -> Option<&'m Arc<Remote>> {
     let spec = config::Remote::from_json(body.clone()).ok()?;
     let network = model.networks.get(&spec.network)?;
     let remote = model.remotes.get(&(network.id, spec.station(&network.spec)))?;
@@ -242,7 +242,7 @@ pub(crate) fn remote_json(remote: &Remote) -> Value {
 
 fn network_json(model: &Model, network: &Network) -> Value {
     let mut json = network.spec.to_json();
-    model.routing(&network.spec.name).put_into(&mut json);
+    model.routing(&network.spec.name).add_to_json(&mut json);
     json["origin"] = json!(network.origin);
     json["gateway_mac"] = network.gateway_mac.to_string().into();
     json["mtu"] = network.spec.mtu.bytes().into();

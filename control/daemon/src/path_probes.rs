@@ -17,21 +17,21 @@ use switch::plane::sum;
 pub(crate) struct PathProbes {
     probes: Probes,
     /// The frames received from each peer before the run.
-    received: HashMap<PortId, u64>,
+    rx_baseline: HashMap<PortId, u64>,
 }
 
 impl PathProbes {
     pub(crate) fn start(switch: &Switch, is_member: impl Fn(&Peer) -> bool) -> Self {
-        let paths = Path::select(switch.inventory.model(), |_| true, is_member);
+        let paths = Path::for_networks(switch.inventory.model(), |_| true, is_member);
         let peers = paths.iter().map(|path| path.peer.id);
-        let received = peers.map(|peer| (peer, received(switch, peer))).collect();
-        Self { probes: Probes::new(paths), received }
+        let rx_baseline = peers.map(|peer| (peer, rx_packets(switch, peer))).collect();
+        Self { probes: Probes::new(paths), rx_baseline }
     }
 
     pub(crate) fn tick(&mut self, switch: &Switch) -> Option<Vec<PathResult>> {
         let mut frames = Vec::new();
         let is_running = self.probes.tick(|path, frame| {
-            let to = Some(egress(switch, path)?);
+            let to = Some(path_egress(switch, path)?);
             frames.push(Outgoing { host: path.network.host, to, frame: frame.into() });
             Ok(())
         });
@@ -39,9 +39,9 @@ impl PathProbes {
         if is_running {
             return None;
         }
-        let Self { probes, received: baseline } = std::mem::take(self);
+        let Self { probes, rx_baseline: baseline } = std::mem::take(self);
         let baseline = |peer| baseline.get(&peer).copied().unwrap_or_default();
-        Some(probes.results(|peer| received(switch, peer).saturating_sub(baseline(peer))))
+        Some(probes.results(|peer| rx_packets(switch, peer).saturating_sub(baseline(peer))))
     }
 
     /// Records a peer's reply for its endpoint `mac`.
@@ -52,7 +52,7 @@ impl PathProbes {
 }
 
 /// The tunnel of a path, if it can transmit.
-pub(crate) fn egress(switch: &Switch, path: &Path) -> Result<Egress, Outcome> {
+pub(crate) fn path_egress(switch: &Switch, path: &Path) -> Result<Egress, Outcome> {
     check_tunnel(switch, Egress { port: path.peer.id, segment: path.network.id })
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn check_tunnel(switch: &Switch, egress: Egress) -> Result<Egress, Ou
     }
 }
 
-fn received(switch: &Switch, peer: PortId) -> u64 {
+fn rx_packets(switch: &Switch, peer: PortId) -> u64 {
     tunnel_total(switch, peer, |worker| worker.rx_packets.read())
 }
 

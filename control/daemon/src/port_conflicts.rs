@@ -13,7 +13,7 @@ use crate::Error;
 
 /// The maximum number of conflicting sockets whose owning process is looked up. Each lookup scans all of `/proc`.
 const MAX_OWNER_SEARCHES: usize = 4;
-/// The maximum number of a service's listeners, and of ports per listener, that are bind-tested with [`is_unused`].
+/// The maximum number of a service's listeners, and of ports per listener, that are bind-tested with [`is_port_unused`].
 const MAX_BIND_TESTS: usize = 16;
 
 /// Refuses a service with a published port that a program of this host uses.
@@ -28,7 +28,7 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
     };
     let new_ports: Vec<_> = service.ports.iter().filter(is_new).collect();
     let is_free = |port: &&Listener| {
-        let is_bindable = |number| is_unused(port.protocol, number);
+        let is_bindable = |number| is_port_unused(port.protocol, number);
         let mut numbers = port.published_ports().into_iter().flatten();
         port.ports().len() <= MAX_BIND_TESTS && numbers.all(is_bindable)
     };
@@ -46,15 +46,15 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
             |port: &&Listener| is_published_at(port, socket) || is_dual_stack(port, socket);
         new_ports.iter().any(is_blocked) && !is_own_socket(socket)
     });
-    let occupied = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
+    let conflict = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
         Some(Error::Occupied { program: socket.owner()?, port: socket.address.port() })
     });
-    occupied.map_or(Ok(()), Err)
+    conflict.map_or(Ok(()), Err)
 }
 
 /// Whether it is certain that no socket has this port, at any address. The test takes microseconds,
 /// whereas the kernel walks its whole hash table for each read of `/proc/net/tcp`.
-pub(crate) fn is_unused(protocol: u8, port: u16) -> bool {
+pub(crate) fn is_port_unused(protocol: u8, port: u16) -> bool {
     let kind = if protocol == protocol::TCP { SocketType::STREAM } else { SocketType::DGRAM };
     // The socket is created directly, because the standard library sets `SO_REUSEADDR`, with which the bind would miss connected sockets.
     socket_with(AddressFamily::INET6, kind, SocketFlags::CLOEXEC, None).is_ok_and(|socket| {
@@ -75,10 +75,10 @@ fn is_dual_stack(listener: &Listener, socket: &host_listeners::Listener) -> bool
     if !has_port(listener, socket) || socket.address.ip() != Ipv6Addr::UNSPECIFIED {
         return false;
     }
-    let probe = (ip, socket.address.port());
+    let bind_address = (ip, socket.address.port());
     match socket.protocol {
-        protocol::TCP => TcpListener::bind(probe).is_err(),
-        _ => UdpSocket::bind(probe).is_err(),
+        protocol::TCP => TcpListener::bind(bind_address).is_err(),
+        _ => UdpSocket::bind(bind_address).is_err(),
     }
 }
 
@@ -103,8 +103,8 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let _ends = (std::net::TcpStream::connect(address).unwrap(), listener.accept().unwrap());
         drop(listener);
-        assert!(!is_unused(protocol::TCP, address.port()));
-        assert!(is_unused(protocol::UDP, address.port()));
+        assert!(!is_port_unused(protocol::TCP, address.port()));
+        assert!(is_port_unused(protocol::UDP, address.port()));
     }
 
     #[test]
@@ -119,8 +119,8 @@ mod tests {
         let is_occupied = |address: &str, port: u16| {
             matches!(check(address, port, "tcp"), Err(Error::Occupied { .. }))
         };
-        let specific = TcpListener::bind("127.0.0.67:0").unwrap();
-        let port = specific.local_addr().unwrap().port();
+        let bound_listener = TcpListener::bind("127.0.0.67:0").unwrap();
+        let port = bound_listener.local_addr().unwrap().port();
         for address in ["", "0.0.0.0:", "127.0.0.67:"] {
             assert!(is_occupied(address, port), "{address}");
         }

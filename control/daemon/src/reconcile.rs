@@ -68,7 +68,7 @@ pub(crate) struct LocalState {
     /// The uniqueness index of all applied objects.
     validator: ObjectValidator,
     /// The run-time objects that are stored but not applied, because of a conflict or a lack of resources.
-    skipped: Vec<Skipped>,
+    skipped_objects: Vec<Skipped>,
     pub(crate) switch: Switch,
     /// The devices that are recorded in the store.
     stored_devices: HashSet<DeviceLocation>,
@@ -150,12 +150,12 @@ impl LocalState {
     ) -> Option<NextServices> {
         StaticSa::load(config, self.switch.cores().len()).ok()?;
         let next = self.plan_all(cluster, config, routings, objects.values()).ok()?.plan.next;
-        let closed = self.model().services.keys().filter_map(|name| {
+        let closed_specs = self.model().services.keys().filter_map(|name| {
             let spec = next.model().services.get(name).map(|service| &*service.spec);
             spec.is_none_or(|spec| self.switch.loses_ports(spec))
                 .then(|| (name.clone(), spec.cloned()))
         });
-        Some(closed.collect())
+        Some(closed_specs.collect())
     }
 
     /// Applies a reloaded file together with `objects`. Returns the changes and the skipped objects.
@@ -180,8 +180,8 @@ impl LocalState {
         let result = self.switch.leave_shared_link(true).and_then(|()| self.switch.secure());
         self.exit_on_error(result)?;
         (self.config, self.routings, self.objects) = (config, routings, objects);
-        (self.validator, self.skipped) = (full_plan.validator, full_plan.skipped);
-        Ok((changes, self.skipped.clone()))
+        (self.validator, self.skipped_objects) = (full_plan.validator, full_plan.skipped);
+        Ok((changes, self.skipped_objects.clone()))
     }
 
     /// Requests a shutdown if a worker has exited or is unresponsive. The change is already stored, so the next start applies it.
@@ -202,7 +202,7 @@ impl LocalState {
     }
 
     pub(crate) fn log_skipped_objects(&self) {
-        for skipped in &self.skipped {
+        for skipped in &self.skipped_objects {
             tracing::warn!("{skipped}");
         }
     }

@@ -71,7 +71,7 @@ impl Daemon {
 
 fn count_changes(changes: &[Change]) -> Reloaded {
     let mut reloaded = Reloaded::default();
-    for change in changes.iter().filter(|change| !change.is_of_host_port()) {
+    for change in changes.iter().filter(|change| !change.affects_host_port()) {
         match change {
             Change::NetworkAdded(_)
             | Change::EndpointAdded(_)

@@ -135,7 +135,7 @@ fn created_objects_and_address_quarantine_survive_a_crash() {
     node.add(Kind::Network, db_network());
     assert_eq!(node.daemon.create(Kind::Endpoint, memory_endpoint("db", "x")).unwrap(), "x");
     node.add(Kind::Endpoint, memory_endpoint("web", "gone"));
-    let quarantined = node.endpoint("gone")["address"][0].clone();
+    let released_address = node.endpoint("gone")["address"][0].clone();
     node.daemon.remove(Kind::Endpoint, "gone").unwrap();
 
     let mut restarted = node.after_crash(WEB).unwrap();
@@ -143,7 +143,7 @@ fn created_objects_and_address_quarantine_survive_a_crash() {
     assert_eq!(restarted.endpoint("x")["origin"], "api");
     assert_eq!(restarted.endpoint("x")["address"], json!(["10.1.0.2/24"]));
     restarted.add(Kind::Endpoint, memory_endpoint("web", "new"));
-    assert_ne!(restarted.endpoint("new")["address"][0], quarantined);
+    assert_ne!(restarted.endpoint("new")["address"][0], released_address);
 }
 
 #[test]
@@ -168,8 +168,8 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     assert_eq!([&json["trunk"], &json["native"]], [&json!([10, 20]), &Value::Null]);
     assert_eq!(json["io"], "af_packet");
     let trunk = &node.daemon.local.model().uplinks[parent].trunk;
-    let is_carried = [0, 1, 10, 11, 20].map(|vid| trunk.segment(vid) != SegmentId::NONE);
-    assert_eq!(is_carried, [false, false, true, true, true]);
+    let is_in_trunk = [0, 1, 10, 11, 20].map(|vid| trunk.segment(vid) != SegmentId::NONE);
+    assert_eq!(is_in_trunk, [false, false, true, true, true]);
     assert_eq!(node.after_crash(WEB).unwrap().objects(), node.objects());
 
     node.daemon.remove(Kind::Endpoint, "vm").unwrap();
@@ -262,13 +262,13 @@ fn static_address_in_file_wins_over_stored_leases() {
     node.add(Kind::Endpoint, memory_endpoint("web", "x"));
     let address = node.endpoint("x")["address"][0].as_str().unwrap().to_owned();
     // While heddle is down, the file is changed to use the address.
-    let conflicting = format!("{WEB}{}address = \"{address}\"\n", port("a"));
-    let restarted = node.after_crash(&conflicting).unwrap();
+    let conflicting_file = format!("{WEB}{}address = \"{address}\"\n", port("a"));
+    let restarted = node.after_crash(&conflicting_file).unwrap();
     assert_eq!(restarted.endpoint("a")["address"], json!([address]));
     assert_ne!(restarted.endpoint("x")["address"], json!([address]));
     // An address in quarantine can also be assigned statically by the configuration file.
     node.daemon.remove(Kind::Endpoint, "x").unwrap();
-    let restarted = node.after_crash(&conflicting).unwrap();
+    let restarted = node.after_crash(&conflicting_file).unwrap();
     assert_eq!(restarted.endpoint("a")["address"], json!([address]));
 }
 
@@ -317,12 +317,12 @@ fn second_daemon_on_one_state_directory_is_refused() {
 }
 
 /// A test configuration with an underlay whose device does not exist, and an overlay network.
-const OVERLAY: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
+const OVERLAY_CONFIG: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.9.0.0/24\"]\n";
 
 #[test]
 fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
-    let mut node = TestDaemon::new(&format!("{OVERLAY}encrypted = true\n"));
+    let mut node = TestDaemon::new(&format!("{OVERLAY_CONFIG}encrypted = true\n"));
     for (name, number) in [("b", 12), ("c", 13)] {
         let fingerprint = format!("sha256:{}", number.to_string().repeat(32));
         let address = format!("192.0.2.{number}");
@@ -339,14 +339,14 @@ fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
 
 #[test]
 fn peers_and_remotes_are_created_updated_and_removed() {
-    let mut node = TestDaemon::new(OVERLAY);
+    let mut node = TestDaemon::new(OVERLAY_CONFIG);
     for (name, address) in [("b", "192.0.2.12"), ("c", "192.0.2.13")] {
         node.add(Kind::Peer, json!({ "name": name, "address": address }));
     }
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
     node.add(Kind::Remote, remote.clone());
-    let nameless = json!({ "network": "far", "peer": "b", "address": "10.9.0.8" });
-    assert!(matches!(node.daemon.create(Kind::Remote, nameless), Err(Error::Invalid { .. })));
+    let unnamed_remote = json!({ "network": "far", "peer": "b", "address": "10.9.0.8" });
+    assert!(matches!(node.daemon.create(Kind::Remote, unnamed_remote), Err(Error::Invalid { .. })));
     assert!(matches!(node.daemon.create(Kind::Remote, remote), Err(Error::Exists { .. })));
     let duplicate = json!({ "name": "s", "network": "far", "peer": "c", "address": "10.9.0.7" });
     assert!(matches!(node.daemon.create(Kind::Remote, duplicate), Err(Error::Clash { .. })));
@@ -366,7 +366,7 @@ fn peers_and_remotes_are_created_updated_and_removed() {
         node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
     assert!(matches!(error, Error::Clash { .. }), "{error}");
 
-    let mut restarted = node.after_crash(OVERLAY).unwrap();
+    let mut restarted = node.after_crash(OVERLAY_CONFIG).unwrap();
     assert_eq!(restarted.objects(), node.objects());
     restarted.daemon.remove(Kind::Remote, "r").unwrap();
     restarted.daemon.remove(Kind::Peer, "c").unwrap();
@@ -375,9 +375,9 @@ fn peers_and_remotes_are_created_updated_and_removed() {
 
 #[test]
 fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
-    let mut node = TestDaemon::new(&format!("{OVERLAY}{WEB}"));
+    let mut node = TestDaemon::new(&format!("{OVERLAY_CONFIG}{WEB}"));
     for kind in [Kind::Peer, Kind::Remote, Kind::Service] {
-        let (name, mut body, patch) = request(kind, 0, 0);
+        let (name, mut body, patch) = request_parts(kind, 0, 0);
         merge_patch::merge(&mut body, patch);
         body["name"] = json!(name);
         if kind == Kind::Service {
@@ -385,7 +385,7 @@ fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
         }
         assert_eq!(kind.schema().unknown_keys(&body), []);
         body["nane"] = json!(1);
-        let warnings = error::list(&kind.schema().unknown_keys(&body));
+        let warnings = error::join_errors(&kind.schema().unknown_keys(&body));
         assert!(warnings.starts_with("nane: "), "{warnings}");
         assert!(warnings.ends_with("did you mean `name`?"), "{warnings}");
         node.add(kind, body);
@@ -417,13 +417,13 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     assert_eq!(inspected(&restarted)["vip"], vip);
     assert_eq!(inspected(&restarted)["backends"], backends["backends"]);
 
-    let conflicting = endpoint_at("web", "x", &vip[0]);
-    let result = restarted.daemon.create(Kind::Endpoint, conflicting.clone());
+    let endpoint_at_vip = endpoint_at("web", "x", &vip[0]);
+    let result = restarted.daemon.create(Kind::Endpoint, endpoint_at_vip.clone());
     assert_refused(result, "belongs to `service s`");
     let error = restarted.daemon.remove(Kind::Network, "web").unwrap_err();
     assert!(matches!(error, Error::OwnedByFile { .. }), "{error}");
     restarted.daemon.remove(Kind::Service, "s").unwrap();
-    assert_refused(restarted.daemon.create(Kind::Endpoint, conflicting), "is quarantined");
+    assert_refused(restarted.daemon.create(Kind::Endpoint, endpoint_at_vip), "is quarantined");
 
     // The file's service overrides the stored one.
     restarted.add(Kind::Service, service);
@@ -465,17 +465,17 @@ enum Action {
     Remove,
 }
 
-/// An action with the arguments of [`request`].
+/// An action with the arguments of [`request_parts`].
 type Step = (Action, Kind, u8, u8);
 
-fn step() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = Step> {
     let kinds = [Kind::Network, Kind::Endpoint, Kind::Peer, Kind::Remote, Kind::Service];
     let action = prop_oneof![3 => Just(Action::Create), 1 => Just(Action::Update), 1 => Just(Action::Remove)];
     (action, prop::sample::select(kinds.to_vec()), 0..4_u8, 0..4_u8)
 }
 
 /// An object's name and keys, and a patch. `variant` selects a subnet, an address or another object.
-fn request(kind: Kind, number: u8, variant: u8) -> (String, Value, Value) {
+fn request_parts(kind: Kind, number: u8, variant: u8) -> (String, Value, Value) {
     let network = json!({ "network": format!("n{variant}") });
     let (keys, patch) = match kind {
         Kind::Network => {
@@ -498,7 +498,7 @@ fn request(kind: Kind, number: u8, variant: u8) -> (String, Value, Value) {
 }
 
 fn apply_step(daemon: &mut Daemon, (action, kind, number, variant): Step) {
-    let (name, mut body, patch) = request(kind, number, variant);
+    let (name, mut body, patch) = request_parts(kind, number, variant);
     body["name"] = json!(name);
     merge_patch::merge(&mut body, patch.clone());
     // Errors are ignored: many random steps are refused, and a refused step must change neither the model nor the store.
@@ -513,12 +513,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn crash_after_any_request_sequence_loses_nothing(steps in prop::collection::vec(step(), 1..17)) {
-        let mut node = TestDaemon::new(OVERLAY);
+    fn crash_after_any_request_sequence_loses_nothing(steps in prop::collection::vec(any_step(), 1..17)) {
+        let mut node = TestDaemon::new(OVERLAY_CONFIG);
         for step in steps {
             apply_step(&mut node.daemon, step);
         }
-        let restarted = node.after_crash(OVERLAY).unwrap();
+        let restarted = node.after_crash(OVERLAY_CONFIG).unwrap();
         prop_assert_eq!(restarted.objects(), node.objects());
     }
 }

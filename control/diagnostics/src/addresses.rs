@@ -13,7 +13,7 @@ use zerocopy::FromBytes;
 pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut [u8]) {
     let Ok((header, packet)) = ethernet::Header::mut_from_prefix(frame) else { return };
     let addresses =
-        addresses(header.ethertype.get(), packet).filter(|_| header.destination.is_zero());
+        ip_addresses(header.ethertype.get(), packet).filter(|_| header.destination.is_zero());
     let Some((source, destination)) = addresses else { return };
     let is_sender = |endpoint: &&Endpoint| match port {
         Some(port) => endpoint.id == port,
@@ -32,7 +32,7 @@ pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut
 }
 
 /// The source and destination IP addresses. An ARP request counts as broadcast.
-fn addresses(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
+fn ip_addresses(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     match ethertype {
         ethernet::IPV4 => ipv4::Header::ref_from_prefix(packet)
             .ok()

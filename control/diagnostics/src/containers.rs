@@ -23,12 +23,12 @@ pub struct Labels {
 impl Labels {
     /// The labels of this host's endpoints.
     pub fn of(model: &Model) -> Self {
-        Self::assign(model, local_attachments(model).collect())
+        Self::assign_labels(model, local_attachments(model).collect())
     }
 
     /// The labels of the endpoints of all hosts.
     pub fn with_remotes(model: &Model) -> Self {
-        let mut labels = Self::assign(model, all_attachments(model).collect());
+        let mut labels = Self::assign_labels(model, all_attachments(model).collect());
         // Local endpoints keep the labels that `Self::of` gives them, even if a container on another host has the same name.
         labels.by_endpoint.extend(Self::of(model).by_endpoint);
         labels
@@ -49,7 +49,7 @@ impl Labels {
         result
     }
 
-    fn assign(model: &Model, attachments: Vec<ContainerEndpoint<'_>>) -> Self {
+    fn assign_labels(model: &Model, attachments: Vec<ContainerEndpoint<'_>>) -> Self {
         let mut counts = HashMap::<String, usize>::new();
         for name in attachments.iter().flat_map(ContainerEndpoint::names) {
             *counts.entry(name).or_default() += 1;

@@ -9,10 +9,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use crate::{Check, Node, TIMEOUT};
+use crate::{Check, Node, PROBE_TIMEOUT};
 
 /// The managed plug-in that `host.swarm_setup` installs.
-const PLUGIN: &str = "heddle:swarm";
+const SWARM_PLUGIN: &str = "heddle:swarm";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -94,10 +94,10 @@ fn check_local_driver(socket: &Path) -> Check {
 }
 
 fn check_managed_plugin(plugins: &[Plugin]) -> Check {
-    let check = Check::new("plugin", PLUGIN);
-    match plugins.iter().find(|plugin| plugin.name == PLUGIN) {
+    let check = Check::new("plugin", SWARM_PLUGIN);
+    match plugins.iter().find(|plugin| plugin.name == SWARM_PLUGIN) {
         Some(Plugin { enabled: true, .. }) => check.ok("enabled"),
-        Some(_) => check.fail("disabled in Docker", format!("docker plugin enable {PLUGIN}")),
+        Some(_) => check.fail("disabled in Docker", format!("docker plugin enable {SWARM_PLUGIN}")),
         None => check.fail(
             "missing in Docker, so swarm tasks cannot use heddle's networks",
             "systemctl restart heddle, which installs it",
@@ -125,14 +125,14 @@ fn check_swarm_enrolment(nodes: &[SwarmNode], health: &Health) -> Check {
                 || node.status.addr.parse() == Ok(member.address.ip())
         })
     };
-    let unenrolled = nodes.iter().filter(|node| node.status.state == "ready" && !is_member(node));
-    let unenrolled: Vec<_> = unenrolled.map(|node| &*node.description.hostname).collect();
+    let non_members = nodes.iter().filter(|node| node.status.state == "ready" && !is_member(node));
+    let non_members: Vec<_> = non_members.map(|node| &*node.description.hostname).collect();
     let check = Check::new("swarm", "nodes");
-    if unenrolled.is_empty() {
+    if non_members.is_empty() {
         return check.ok("all that are ready are enrolled");
     }
     check.fail(
-        format!("not enrolled in heddle's cluster: {}", unenrolled.join(", ")),
+        format!("not enrolled in heddle's cluster: {}", non_members.join(", ")),
         "run `heddle doctor` there",
     )
 }
@@ -141,10 +141,10 @@ async fn fetch<T: DeserializeOwned>(engine: &AsyncClient, path: &str) -> Result<
     if !engine.is_listening().await {
         return Err("Docker is not running, or this user may not use its socket".to_owned());
     }
-    match timeout(TIMEOUT, engine.call(Method::GET, path, None)).await {
+    match timeout(PROBE_TIMEOUT, engine.call(Method::GET, path, None)).await {
         Ok(Ok(body)) => serde_json::from_value(body)
             .map_err(|error| format!("unexpected response of Docker to GET {path}: {error}")),
         Ok(Err(_)) => Err(format!("Docker has refused GET {path}")),
-        Err(_) => Err(format!("Docker did not respond within {TIMEOUT:?}")),
+        Err(_) => Err(format!("Docker did not respond within {PROBE_TIMEOUT:?}")),
     }
 }

@@ -93,12 +93,12 @@ fn host_device_for(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: Ip
 
 /// Warns of firewall rules that name the single host device that networks shared in older versions, and of networks that still use it.
 fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
-    let is_shared = |network: &&Network| {
+    let uses_shared_link = |network: &&Network| {
         let mut subnets = network.subnets.iter();
         subnets.any(|subnet| host_device_for(setup, daemon, outside, *subnet) == outside.device)
     };
     let names: Vec<_> =
-        setup.routed_networks().filter(is_shared).map(|network| &*network.name).collect();
+        setup.routed_networks().filter(uses_shared_link).map(|network| &*network.name).collect();
     let rules = firewall::shared_link_rules(&outside.device, &outside.device_prefix(), &[]);
     let rules = rules.into_iter().flatten().filter(|_| setup.routed_networks().next().is_some());
     let check = || Check::new("firewall", &outside.device);

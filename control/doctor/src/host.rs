@@ -7,7 +7,7 @@ use netdev::netlink::Netlink;
 
 use crate::{Check, Daemon, Device, Setup};
 
-pub(crate) fn devices(setup: &Setup) -> Vec<Check> {
+pub(crate) fn check_devices(setup: &Setup) -> Vec<Check> {
     let check = |Device { name, kind, io, problem }: &Device| {
         let (check, is_used) = (Check::new("device", name), !setup.is_assumed);
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name)).ok().flatten();
@@ -31,7 +31,7 @@ pub(crate) fn devices(setup: &Setup) -> Vec<Check> {
     setup.devices.iter().map(check).collect()
 }
 
-pub(crate) fn forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
+pub(crate) fn check_forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let (subnets, egress) = (setup.forwarded_subnets(), setup.egress_subnets());
     let check = |(is_ipv4, version, setting): (bool, &str, &str)| {
         subnets.iter().find(|subnet| subnet.addr().is_ipv4() == is_ipv4)?;
@@ -65,16 +65,16 @@ pub(crate) fn forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     };
     let settings =
         [(true, "ipv4", "net.ipv4.ip_forward"), (false, "ipv6", "net.ipv6.conf.all.forwarding")];
-    let masquerading = (!setup.installs_nat && !egress.is_empty()).then(|| {
+    let nat_check = (!setup.installs_nat && !egress.is_empty()).then(|| {
         Check::new("forwarding", "masquerading").warn(
             "not checked: with firewall = \"off\", the administrator has to set it up",
             "masquerade the networks' subnets and what comes from outside.device, or set firewall = \"auto\" in [outside]",
         )
     });
-    settings.into_iter().filter_map(check).chain(masquerading).collect()
+    settings.into_iter().filter_map(check).chain(nat_check).collect()
 }
 
-pub(crate) fn subnets(setup: &Setup) -> Vec<Check> {
+pub(crate) fn check_subnets(setup: &Setup) -> Vec<Check> {
     let check = |network: &crate::Network| {
         let check = Check::new("subnets", &network.name);
         if network.unrouted.is_empty() {

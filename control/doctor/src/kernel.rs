@@ -29,12 +29,12 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         ("conntrack", probe_conntrack, needs_nat, CONNTRACK_FIX),
     ];
     let probe_all = || features.map(|(_, probe, ..)| probe().map_err(|error| error.to_string()));
-    let missing = missing_capabilities();
-    let results = match missing.is_empty() {
+    let missing_caps = missing_capabilities();
+    let results = match missing_caps.is_empty() {
         true => netns::isolated(probe_all).map_err(|error| error.to_string()),
-        false => Err(format!("the check needs {missing}")),
+        false => Err(format!("the check needs {missing_caps}")),
     };
-    let feature = |(index, (name, _, is_needed, fix)): (usize, (_, _, bool, &str))| {
+    let check_feature = |(index, (name, _, is_needed, fix)): (usize, (_, _, bool, &str))| {
         let check = Check::new("kernel", name);
         match results.as_ref().map(|results| &results[index]) {
             Ok(Ok(())) => check.ok("available"),
@@ -42,8 +42,8 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             Err(reason) => check.skip(reason),
         }
     };
-    let features = features.into_iter().enumerate().map(feature);
-    let privileges = check_privileges(&missing, daemon);
+    let features = features.into_iter().enumerate().map(check_feature);
+    let privileges = check_privileges(&missing_caps, daemon);
     [privileges].into_iter().chain(features).chain(check_ipv6(setup)).collect()
 }
 
@@ -107,8 +107,8 @@ fn probe_nat() -> Result<(), Box<dyn Error>> {
 }
 
 fn probe_conntrack() -> Result<(), Box<dyn Error>> {
-    let established = Rule::new([Match::State(state::ESTABLISHED)], Action::Accept);
-    install(vec![chain("forward", ChainKind::Filter, Hook::Forward, established)])?;
+    let accept_rule = Rule::new([Match::State(state::ESTABLISHED)], Action::Accept);
+    install(vec![chain("forward", ChainKind::Filter, Hook::Forward, accept_rule)])?;
     Ok(Conntrack::open()?.retain(|_| true).map(drop)?)
 }
 

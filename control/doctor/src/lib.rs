@@ -42,7 +42,7 @@ pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_config, plan};
 pub use spoofing::SpoofingEndpoint;
 
 /// The timeout of each TCP connection attempt and DNS query. They all run concurrently.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of heddle on the host.
 #[derive(Debug)]
@@ -75,17 +75,17 @@ pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
         }
         _ => ports::check(&setup.ports),
     };
-    let groups = [
+    let check_groups = [
         kernel::check(setup, daemon),
-        host::devices(setup),
-        host::forwarding(setup, daemon),
+        host::check_devices(setup),
+        host::check_forwarding(setup, daemon),
         firewall::check(setup, daemon),
         ports,
-        host::subnets(setup),
+        host::check_subnets(setup),
         resolvers,
         peers,
     ];
-    Ok(groups.into_iter().flatten().collect())
+    Ok(check_groups.into_iter().flatten().collect())
 }
 
 /// Spawns all `tasks` concurrently, and returns a future that yields their results in order.

@@ -60,19 +60,19 @@ fn contacts(members: &[MemberHealth]) -> impl Iterator<Item = (&MemberHealth, Co
 
 fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check> {
     let fix = |address: IpAddr| format!("set advertise = \"{address}\" in [underlay]");
-    let advertised = this_member.address.ip();
-    let is_translated = |seen_as| seen_as != advertised && !is_local_address(seen_as);
+    let advertised_ip = this_member.address.ip();
+    let is_translated = |seen_as| seen_as != advertised_ip && !is_local_address(seen_as);
     let member_seeing_nat = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
     let check = Check::new("nat", "this host");
-    let this_host = match member_seeing_nat.filter(|_| is_local_address(advertised)) {
+    let local_check = match member_seeing_nat.filter(|_| is_local_address(advertised_ip)) {
         Some((member, Contact { seen_as, .. })) => Some(check.fail(
             format!(
-                "behind NAT: {} sees it as {seen_as}, but it advertises {advertised}",
+                "behind NAT: {} sees it as {seen_as}, but it advertises {advertised_ip}",
                 member.name
             ),
             fix(seen_as),
         )),
-        None => contacts(members).next().map(|_| check.ok(format!("advertises {advertised}"))),
+        None => contacts(members).next().map(|_| check.ok(format!("advertises {advertised_ip}"))),
     };
     let checks = contacts(members).filter(|(member, contact)| contact.reached_at != member.address);
     let checks = checks.map(|(member, Contact { reached_at, .. })| {
@@ -81,7 +81,7 @@ fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check>
             format!("{} on that host", fix(reached_at.ip())),
         )
     });
-    this_host.into_iter().chain(checks).collect()
+    local_check.into_iter().chain(checks).collect()
 }
 
 fn is_local_address(address: IpAddr) -> bool {
@@ -96,10 +96,10 @@ fn check_clocks(members: &[MemberHealth]) -> Option<Check> {
         let limit = MAX_CLOCK_OFFSET_MS / 1_000;
         return Some(check.ok(format!("within {limit} s of other members'")));
     }
-    let side = if offset_ms > 0 { "behind" } else { "ahead of" };
+    let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
     let (seconds, name) = (offset_ms.unsigned_abs() / 1_000, &member.name);
     let fix = "synchronize the clocks with NTP; from one hour on, hosts may fail to join";
-    Some(check.warn(format!("clock skew: {seconds} s {side} that of {name}"), fix))
+    Some(check.warn(format!("clock skew: {seconds} s {direction} that of {name}"), fix))
 }
 
 fn check_certificate(expires_in: i64) -> Check {

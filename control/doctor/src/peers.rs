@@ -16,7 +16,7 @@ struct ProbeResults<'a> {
     paths: Result<HashMap<(&'a str, bool), &'a PathResult>, &'a str>,
     /// For each address that answers ICMP echo: whether it also answers requests of the full MTU.
     echo_results: HashMap<IpAddr, bool>,
-    connections: HashMap<SocketAddr, io::Result<()>>,
+    tcp_results: HashMap<SocketAddr, io::Result<()>>,
     vxlan_port: u16,
     is_running: bool,
 }
@@ -38,7 +38,7 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let results = ProbeResults {
         paths: paths.map(|paths| paths.iter().map(|path| (path.key(), path)).collect()),
         echo_results,
-        connections: connections.await.into_iter().collect(),
+        tcp_results: connections.await.into_iter().collect(),
         vxlan_port: setup.vxlan_port,
         is_running: daemon.is_running(),
     };
@@ -84,15 +84,15 @@ fn has_xdp_program(setup: &Setup) -> Option<bool> {
     let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
     let mut netlink = Netlink::open().ok()?;
     let links = netlink.links().ok()?;
-    let mut pending: Vec<_> = links.iter().filter(|link| link.name == *name).collect();
-    while let Some(link) = pending.pop() {
+    let mut pending_links: Vec<_> = links.iter().filter(|link| link.name == *name).collect();
+    while let Some(link) = pending_links.pop() {
         if netlink.xdp(link.index).ok()?.is_some() {
             return Some(true);
         }
-        let lower = link.lower.filter(|_| link.vlan.is_some());
-        let is_below =
-            |other: &&Link| other.master == Some(link.index) || Some(other.index) == lower;
-        pending.extend(links.iter().filter(is_below));
+        let lower_index = link.lower.filter(|_| link.vlan.is_some());
+        let is_lower_device =
+            |other: &&Link| other.master == Some(link.index) || Some(other.index) == lower_index;
+        pending_links.extend(links.iter().filter(is_lower_device));
     }
     Some(false)
 }
@@ -100,8 +100,8 @@ fn has_xdp_program(setup: &Setup) -> Option<bool> {
 /// Pings the peers, unless a daemon runs and does so itself. Returns, for each peer that replies, whether it
 /// also replies to full-MTU requests. The result is empty without `CAP_NET_RAW`.
 async fn echo_results(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
-    let ends = setup.underlay.zip(setup.peers.first()).filter(|_| !daemon.is_running());
-    let Some((source, first_peer)) = ends else { return HashMap::new() };
+    let echo_params = setup.underlay.zip(setup.peers.first()).filter(|_| !daemon.is_running());
+    let Some((source, first_peer)) = echo_params else { return HashMap::new() };
     let peers: Vec<_> = setup.peers.iter().map(|peer| peer.address).collect();
     probes::echo(source, &peers, first_peer.underlay_mtu).await.unwrap_or_default()
 }
@@ -109,7 +109,7 @@ async fn echo_results(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
 impl ProbeResults<'_> {
     fn checks(&self, peer: &Peer) -> Vec<Check> {
         let new_check = |check| Check::new(check, &peer.name);
-        let gossip = |is_alive| match is_alive {
+        let gossip_check = |is_alive| match is_alive {
             true => new_check("gossip").ok("alive, as seen directly or through other members"),
             false => new_check("gossip").fail(
                 "does not answer gossip",
@@ -120,11 +120,11 @@ impl ProbeResults<'_> {
         let has_vxlan = !peer.is_encrypted || self.path(peer, false).is_some();
         let checks = [
             peer.cluster.map(|to| self.tcp(new_check("cluster"), to)),
-            peer.is_alive.map(gossip),
+            peer.is_alive.map(gossip_check),
             peer.key_exchange.map(|to| self.tcp(new_check("keys"), to)),
-            has_vxlan.then(|| self.tunnel(new_check("vxlan"), peer, false)),
-            peer.is_encrypted.then(|| self.tunnel(new_check("esp"), peer, true)),
-            Some(self.mtu(new_check("mtu"), peer)),
+            has_vxlan.then(|| self.check_tunnel(new_check("vxlan"), peer, false)),
+            peer.is_encrypted.then(|| self.check_tunnel(new_check("esp"), peer, true)),
+            Some(self.check_mtu(new_check("mtu"), peer)),
         ];
         checks.into_iter().flatten().collect()
     }
@@ -136,7 +136,7 @@ impl ProbeResults<'_> {
 
     fn tcp(&self, check: Check, to: SocketAddr) -> Check {
         let advice = format!("allow TCP port {} between the hosts", to.port());
-        match &self.connections[&to] {
+        match &self.tcp_results[&to] {
             Ok(()) => check.ok(format!("{to} accepts TCP connections")),
             Err(error) if probes::is_local_resource_error(error) => check.skip(error),
             // A refused connection is expected during first setup, when the peer may not run heddle yet either.
@@ -149,7 +149,7 @@ impl ProbeResults<'_> {
         }
     }
 
-    fn tunnel(&self, check: Check, peer: &Peer, encrypted: bool) -> Check {
+    fn check_tunnel(&self, check: Check, peer: &Peer, encrypted: bool) -> Check {
         let route_advice = format!("check the underlay and `ip route get {}`", peer.address);
         if let Some(reason) = &peer.unreachable {
             return check.fail(reason, route_advice);
@@ -190,8 +190,8 @@ impl ProbeResults<'_> {
     }
 
     /// Checks the path MTU to a peer, from the probes sent through the tunnel or, if there are none, from ICMP echo.
-    fn mtu(&self, check: Check, peer: &Peer) -> Check {
-        let largest_with = |outcome| {
+    fn check_mtu(&self, check: Check, peer: &Peer) -> Check {
+        let widest_path_with = |outcome| {
             let paths =
                 [false, true].into_iter().filter_map(|encrypted| self.path(peer, encrypted));
             paths.filter(|path| path.outcome == outcome).max_by_key(|path| path.mtu)
@@ -203,12 +203,12 @@ impl ProbeResults<'_> {
             }
             None => "raise the path's MTU, or lower underlay.mtu on all hosts".to_owned(),
         };
-        if let Some(PathResult { network, mtu, .. }) = largest_with(Outcome::ShortOnly) {
+        if let Some(PathResult { network, mtu, .. }) = widest_path_with(Outcome::ShortOnly) {
             let detail =
                 format!("packets of {mtu} bytes in network `{network}` do not reach the peer");
             return check.fail(detail, fix);
         }
-        if let Some(PathResult { network, mtu, .. }) = largest_with(Outcome::FullSize) {
+        if let Some(PathResult { network, mtu, .. }) = widest_path_with(Outcome::FullSize) {
             return check
                 .ok(format!("packets of {mtu} bytes in network `{network}` reach the peer"));
         }
@@ -249,9 +249,9 @@ mod tests {
             PathResult { peer, network, encrypted: false, mtu: 1450, outcome }
         });
         let paths = Ok(path.iter().map(|path| (path.key(), path)).collect());
-        let (echo_results, connections) = Default::default();
+        let (echo_results, tcp_results) = Default::default();
         let results =
-            ProbeResults { paths, echo_results, connections, vxlan_port: 4789, is_running: true };
+            ProbeResults { paths, echo_results, tcp_results, vxlan_port: 4789, is_running: true };
         results.checks(&peer).iter().map(|check| check.status).collect()
     }
 

@@ -69,14 +69,14 @@ pub fn find_conflicts(ports: &mut [Port], netns: &str) {
     let (listeners, inodes) = (listeners(), own_sockets());
     let (local, foreign): (Vec<_>, Vec<_>) =
         listeners.into_iter().partition(|listener| inodes.contains(&listener.inode));
-    let local: HashSet<_> =
+    let own_ports: HashSet<_> =
         local.iter().map(|local| (local.protocol, local.address.port())).collect();
     let mut remaining_lookups = 0..MAX_OWNER_LOOKUPS;
     let is_heddle_vxlan =
         |port: &Port| port.purpose == Purpose::Vxlan && has_vxlan_device(netns, port.first);
     for port in ports.iter_mut().filter(|port| !is_heddle_vxlan(port)) {
         let accepts_ipv4 = |listener: &Listener| {
-            !local.contains(&(listener.protocol, listener.address.port()))
+            !own_ports.contains(&(listener.protocol, listener.address.port()))
                 && !is_ipv6_only(listener)
         };
         if let Some(other) = foreign.iter().find(|other| port.collides(other, accepts_ipv4)) {
@@ -88,7 +88,7 @@ pub fn find_conflicts(ports: &mut [Port], netns: &str) {
 }
 
 /// The TCP and UDP ports that heddle needs for `model`. An underlay on AF_XDP (`uses_af_xdp`) needs no sockets for tunnels.
-pub(crate) fn used_by(
+pub(crate) fn required_ports(
     config: &Config,
     model: &Model,
     uses_af_xdp: bool,
@@ -278,11 +278,11 @@ mod tests {
             (Some("192.0.2.1"), "[::]:80", false, false),
             (Some("::"), "0.0.0.0:80", true, false),
         ] {
-            let other =
+            let listener =
                 Listener { protocol: protocol::TCP, address: socket.parse().unwrap(), inode: 1 };
             let port = tcp(ip, 80, 81);
-            assert_eq!(port.collides(&other, |_| is_dual_stack), collides, "{ip:?} {socket}");
-            assert!(!port.collides(&Listener { protocol: protocol::UDP, ..other }, |_| true));
+            assert_eq!(port.collides(&listener, |_| is_dual_stack), collides, "{ip:?} {socket}");
+            assert!(!port.collides(&Listener { protocol: protocol::UDP, ..listener }, |_| true));
         }
     }
 

@@ -17,7 +17,7 @@ use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::TIMEOUT;
+use crate::PROBE_TIMEOUT;
 
 /// Datagrams read per tick, so that a peer's traffic cannot prolong the run.
 const MAX_READS_PER_TICK: usize = 4096;
@@ -32,7 +32,7 @@ pub(crate) async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Resul
     if let Some(source) = source.filter(|source| source.is_ipv4() == to.is_ipv4()) {
         socket.bind(SocketAddr::new(source, 0))?;
     }
-    timeout(TIMEOUT, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?.map(drop)
+    timeout(PROBE_TIMEOUT, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?.map(drop)
 }
 
 /// Sends the daemon's VXLAN probes over unencrypted `paths`. `local` is the daemon's underlay address and VXLAN port.
@@ -40,7 +40,7 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
     let receiver = Receiver::open(local)?;
     let (mut senders, mut by_address) = (HashMap::new(), HashMap::new());
     for path in &paths {
-        senders.insert(path.peer.id, sender(local.ip())?);
+        senders.insert(path.peer.id, open_sender(local.ip())?);
         by_address.insert(path.peer.spec.address, (path.peer.id, path.network.id));
     }
     let send = |path: &Path, frame: Vec<u8>| {
@@ -110,7 +110,7 @@ impl Receiver {
 }
 
 /// Opens a UDP socket that never fragments its packets, like the daemon's probe sockets.
-fn sender(address: IpAddr) -> io::Result<UdpSocket> {
+fn open_sender(address: IpAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((address, 0))?;
     socket.set_nonblocking(true)?;
     match address {

@@ -7,11 +7,11 @@ use protocols::dns::ResolvConf;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::{Check, Setup, TIMEOUT, concurrently};
+use crate::{Check, PROBE_TIMEOUT, Setup, concurrently};
 
 /// A recursive query for the name servers of the root zone (RFC 1035, 4.1), which resolvers have
 /// cached and which reveals nothing about the host.
-const QUERY: [u8; 17] = [0x68, 0x64, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+const ROOT_NS_QUERY: [u8; 17] = [0x68, 0x64, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 const ATTEMPTS: u32 = 3;
 const MAX_REPORTED_LINES: usize = 16;
 
@@ -31,7 +31,7 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
         }
     }
     let file_servers = servers.clone();
-    let lists: Vec<_> =
+    let upstream_lists: Vec<_> =
         network_upstreams().flatten().chain([&file_servers]).map(Vec::as_slice).collect();
     for server in network_upstreams().flatten().flatten() {
         if !servers.contains(server) {
@@ -43,7 +43,7 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     let working_servers = results().filter(|(_, response)| matches!(response, Ok(0 | 3)));
     let working_servers: Vec<_> = working_servers.map(|(server, _)| server).collect();
     checks.extend(results().map(|(server, response)| {
-        check_response(server, response, is_fallback(server, &lists, &working_servers))
+        check_response(server, response, is_fallback(server, &upstream_lists, &working_servers))
     }));
     checks
 }
@@ -78,25 +78,25 @@ fn check_response(server: SocketAddr, response: &io::Result<u8>, is_fallback: bo
 
 /// The RCODE of the server's response.
 async fn query(server: SocketAddr) -> io::Result<u8> {
-    let wildcard: IpAddr =
+    let wildcard_ip: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((wildcard, 0)).await?;
+    let socket = UdpSocket::bind((wildcard_ip, 0)).await?;
     socket.connect(server).await?;
     for _ in 0..ATTEMPTS {
-        socket.send(&QUERY).await?;
-        if let Ok(response) = timeout(TIMEOUT / ATTEMPTS, response(&socket)).await {
+        socket.send(&ROOT_NS_QUERY).await?;
+        if let Ok(response) = timeout(PROBE_TIMEOUT / ATTEMPTS, receive_rcode(&socket)).await {
             return response;
         }
     }
     Err(socket.take_error()?.unwrap_or_else(|| io::ErrorKind::TimedOut.into()))
 }
 
-async fn response(socket: &UdpSocket) -> io::Result<u8> {
+async fn receive_rcode(socket: &UdpSocket) -> io::Result<u8> {
     let mut header = [0; 12];
     loop {
         let length = socket.recv(&mut header).await?;
         let is_response = header[2] & 0x80 != 0;
-        if length == header.len() && header[..2] == QUERY[..2] && is_response {
+        if length == header.len() && header[..2] == ROOT_NS_QUERY[..2] && is_response {
             return Ok(header[3] & 0x0f);
         }
     }

@@ -185,7 +185,7 @@ impl Setup {
                 || model.uplinks.values().any(|uplink| uplink.io == Io::AfXdp)
                 || endpoints().any(|device| device.io() == Some(Io::AfXdp)),
             devices,
-            ports: ports::used_by(config, model, vxlan_on_xdp, is_member),
+            ports: ports::required_ports(config, model, vxlan_on_xdp, is_member),
             networks: networks.map(|applied| network(&applied.spec)).collect(),
             peers: peers(config, model),
             seeds: if is_member { Vec::new() } else { config.cluster.join.clone() },
@@ -208,13 +208,13 @@ impl Setup {
         let mut setup = Self { is_assumed, ..Self::new(config, model, devices, false) };
         ports::find_conflicts(&mut setup.ports, &config.host.netns);
         let host_networks = setup.networks.iter().filter(|network| network.includes_host);
-        let candidates: Vec<_> = host_networks.flat_map(Network::candidates).collect();
+        let candidates: Vec<_> = host_networks.flat_map(Network::route_candidates).collect();
         let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
         let (link, prefix) = (config.outside.device_name(), config.outside.device_prefix());
         let is_bridge =
             |name: &str| config.networks.iter().any(|network| network.bridge() == Some(name));
         let is_own = |name: &str| name == link || name.starts_with(&prefix) || is_bridge(name);
-        let foreign_routes = routes::conflicting(is_own, Some(&candidates))?;
+        let foreign_routes = routes::foreign_prefixes(is_own, Some(&candidates))?;
         let choice = routes::choose(&candidates, &BTreeMap::new(), &foreign_routes, &peers);
         setup.note_unrouted(|candidate| choice.conflicts.get(candidate));
         if is_assumed {
@@ -225,13 +225,13 @@ impl Setup {
 
     /// Records in [`Network::unrouted`] each subnet that gets no host route. `conflict` returns what a subnet overlaps, if anything.
     pub fn note_unrouted<'a>(&mut self, conflict: impl Fn(&Candidate) -> Option<&'a Conflict>) {
-        let unrouted = |candidate: Candidate| {
+        let to_unrouted = |candidate: Candidate| {
             let conflict = conflict(&candidate)?;
             let reason = format!("the host has no route to {}: {conflict}", candidate.prefix);
             Some(Unrouted { reason, is_duplicate: matches!(conflict, Conflict::Network(..)) })
         };
         for network in &mut self.networks {
-            network.unrouted = network.candidates().filter_map(unrouted).collect();
+            network.unrouted = network.route_candidates().filter_map(to_unrouted).collect();
         }
     }
 
@@ -249,8 +249,8 @@ impl Setup {
     pub(crate) fn published_subnets(&self) -> BTreeSet<IpNet> {
         let ports = self.ports.iter().filter(|_| self.installs_nat);
         let pairs = ports.flat_map(|port| port.backend_subnets.iter().map(move |net| (port, *net)));
-        let exposed = pairs.filter(|(port, net)| port.is_exposed(net.addr().is_ipv4()));
-        exposed.map(|(_, net)| net).collect()
+        let exposed_pairs = pairs.filter(|(port, net)| port.is_exposed(net.addr().is_ipv4()));
+        exposed_pairs.map(|(_, net)| net).collect()
     }
 
     /// The subnets whose traffic the host forwards, in either direction.
@@ -269,7 +269,7 @@ impl Setup {
 }
 
 impl Network {
-    fn candidates(&self) -> impl Iterator<Item = Candidate> {
+    fn route_candidates(&self) -> impl Iterator<Item = Candidate> {
         self.subnets.iter().map(|&prefix| Candidate { network: self.name.clone(), prefix })
     }
 }
@@ -353,8 +353,8 @@ mod tests {
             let device = Device { name, kind, io: Some(io.to_owned()), problem: None };
             let model = plan(&config).unwrap();
             let setup = Setup::build(&config, &model, vec![device], has_kernel_vxlan, false);
-            let note = |what| format!("; {what} the host's firewall and IPsec policies");
-            let expected = format!("{io}{}", expected.map(note).unwrap_or_default());
+            let bypass_note = |what| format!("; {what} the host's firewall and IPsec policies");
+            let expected = format!("{io}{}", expected.map(bypass_note).unwrap_or_default());
             assert_eq!(setup.devices[0].io, Some(expected));
         }
     }

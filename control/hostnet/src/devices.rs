@@ -86,8 +86,8 @@ impl Devices {
             result = result.and(outcome);
         }
         for (index, _) in previous.into_values() {
-            let existing = addresses.remove(&index).unwrap_or_default();
-            result = result.and(self.remove_addresses(&mut netlink, index, existing.iter()));
+            let old_addresses = addresses.remove(&index).unwrap_or_default();
+            result = result.and(self.remove_addresses(&mut netlink, index, old_addresses.iter()));
         }
         result
     }
@@ -188,13 +188,13 @@ impl Devices {
 
 /// Restores the device's MAC address with a gratuitous ARP and NA, since endpoints may have cached the wrong one.
 fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Result<(), Error> {
-    let announce = |value| {
+    let set_notify = |value| {
         forwarding::set_device_sysctl(true, &device.name, "arp_notify", value)?;
         forwarding::set_device_sysctl(false, &device.name, "ndisc_notify", value)
     };
-    announce("1")?;
+    set_notify("1")?;
     let result = netlink.set_mac(index, device.mac);
-    announce("0")?;
+    set_notify("0")?;
     Ok(result?)
 }
 

@@ -6,9 +6,9 @@ use std::{fs, io};
 use netdev::netlink::nftables::{Attributes, Expression, Nftables};
 
 /// The sysctls of the calling thread's network namespace.
-const ROOT: &str = "/proc/sys/net";
+const SYSCTL_ROOT: &str = "/proc/sys/net";
 
-/// Previous values, by path below [`ROOT`].
+/// Previous values, by path below [`SYSCTL_ROOT`].
 pub(crate) type SavedSysctls = BTreeMap<String, String>;
 
 /// The sysctl that enables forwarding of an IP version.
@@ -18,53 +18,53 @@ pub(crate) const fn sysctl_path(is_v4: bool) -> &'static str {
 
 /// Whether forwarding is off. False for an IP version that the kernel lacks.
 pub(crate) fn is_disabled(is_v4: bool) -> bool {
-    read(sysctl_path(is_v4)).is_ok_and(|value| value == "0")
+    read_sysctl(sysctl_path(is_v4)).is_ok_and(|value| value == "0")
 }
 
 /// The values that [`enable`] is about to change.
-pub(crate) fn previous(is_v4: bool) -> io::Result<SavedSysctls> {
-    let mut previous = SavedSysctls::from([(sysctl_path(is_v4).to_owned(), "0".to_owned())]);
+pub(crate) fn save_sysctls(is_v4: bool) -> io::Result<SavedSysctls> {
+    let mut saved_sysctls = SavedSysctls::from([(sysctl_path(is_v4).to_owned(), "0".to_owned())]);
     if is_v4 {
         // Save this sysctl too: the kernel overwrites it whenever `ip_forward` changes.
-        const REDIRECTS: &str = "ipv4/conf/all/accept_redirects";
-        previous.insert(REDIRECTS.to_owned(), read(REDIRECTS)?);
-        return Ok(previous);
+        const REDIRECTS_SYSCTL: &str = "ipv4/conf/all/accept_redirects";
+        saved_sysctls.insert(REDIRECTS_SYSCTL.to_owned(), read_sysctl(REDIRECTS_SYSCTL)?);
+        return Ok(saved_sysctls);
     }
-    for device in fs::read_dir(format!("{ROOT}/ipv6/conf"))? {
+    for device in fs::read_dir(format!("{SYSCTL_ROOT}/ipv6/conf"))? {
         let path = format!("ipv6/conf/{}/accept_ra", device?.file_name().to_string_lossy());
-        if read(&path).is_ok_and(|value| value == "1") {
-            previous.insert(path, "1".to_owned());
+        if read_sysctl(&path).is_ok_and(|value| value == "1") {
+            saved_sysctls.insert(path, "1".to_owned());
         }
     }
-    Ok(previous)
+    Ok(saved_sysctls)
 }
 
 /// Enables forwarding. For IPv6 it first sets `accept_ra` to 2, or the host would ignore router advertisements and lose its routes.
 pub(crate) fn enable(is_v4: bool, previous: &SavedSysctls) -> io::Result<()> {
     for path in previous.keys().filter(|path| !is_v4 && path.ends_with("/accept_ra")) {
-        set(path, "2")?;
+        set_sysctl(path, "2")?;
     }
-    set(sysctl_path(is_v4), "1")
+    set_sysctl(sysctl_path(is_v4), "1")
 }
 
 /// Undoes [`enable`], and removes the saved values of this IP version.
 pub(crate) fn restore(is_v4: bool, previous: &mut SavedSysctls) -> io::Result<()> {
-    set(sysctl_path(is_v4), "0")?;
+    set_sysctl(sysctl_path(is_v4), "0")?;
     let prefix = if is_v4 { "ipv4/" } else { "ipv6/" };
     let saved_values = previous.extract_if(.., |path, _| path.starts_with(prefix));
-    saved_values.map(|(path, value)| set(&path, &value)).fold(Ok(()), Result::and)
+    saved_values.map(|(path, value)| set_sysctl(&path, &value)).fold(Ok(()), Result::and)
 }
 
 /// Lets local programs reach published ports at 127.0.0.1. Workers never send a packet for that
 /// network to the device.
 pub(crate) fn enable_route_localnet(device: &str) -> io::Result<()> {
-    set(&format!("ipv4/conf/{device}/route_localnet"), "1")
+    set_sysctl(&format!("ipv4/conf/{device}/route_localnet"), "1")
 }
 
 /// Sets a sysctl of a network's device. It is not logged: the device is heddle's own.
 pub(crate) fn set_device_sysctl(is_v4: bool, device: &str, key: &str, to: &str) -> io::Result<()> {
     let path = format!("{}/conf/{device}/{key}", if is_v4 { "ipv4" } else { "ipv6" });
-    replace(&path, to).map(drop)
+    swap_sysctl(&path, to).map(drop)
 }
 
 /// A table of another program that translates addresses, and so needs forwarding.
@@ -74,7 +74,7 @@ pub(crate) fn foreign_nat_table(
     is_v4: bool,
 ) -> Option<String> {
     /// `NFPROTO_INET`, `NFPROTO_IPV4` and `NFPROTO_IPV6`.
-    const FAMILIES: [u8; 3] = [1, 2, 10];
+    const NFPROTO_FAMILIES: [u8; 3] = [1, 2, 10];
     let is_nat = |expression: &Expression| match &*expression.name {
         "masq" | "nat" => true,
         "target" => Attributes(&expression.data)
@@ -82,7 +82,7 @@ pub(crate) fn foreign_nat_table(
             .is_some_and(|target| ["MASQUERADE", "SNAT", "DNAT"].contains(&&*target)),
         _ => false,
     };
-    let families = [FAMILIES[0], FAMILIES[if is_v4 { 1 } else { 2 }]];
+    let families = [NFPROTO_FAMILIES[0], NFPROTO_FAMILIES[if is_v4 { 1 } else { 2 }]];
     let rules = nftables.rules(None).unwrap_or_default().into_iter();
     let mut rules = rules.filter(|rule| {
         !own_names.contains(&rule.chain.table) && families.contains(&rule.chain.family)
@@ -90,28 +90,28 @@ pub(crate) fn foreign_nat_table(
     if let Some(rule) = rules.find(|rule| rule.expressions.iter().any(is_nat)) {
         return Some(rule.chain.table);
     }
-    let names =
+    let read_table_list =
         |list| fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
-    let legacy_tables = names(if is_v4 { "ip_tables_names" } else { "ip6_tables_names" });
+    let legacy_tables = read_table_list(if is_v4 { "ip_tables_names" } else { "ip6_tables_names" });
     legacy_tables.lines().any(|table| table == "nat").then(|| "nat (iptables-legacy)".to_owned())
 }
 
-fn read(path: &str) -> io::Result<String> {
-    Ok(fs::read_to_string(format!("{ROOT}/{path}"))?.trim().to_owned())
+fn read_sysctl(path: &str) -> io::Result<String> {
+    Ok(fs::read_to_string(format!("{SYSCTL_ROOT}/{path}"))?.trim().to_owned())
 }
 
-fn set(path: &str, to: &str) -> io::Result<()> {
-    if let Some(from) = replace(path, to)? {
+fn set_sysctl(path: &str, to: &str) -> io::Result<()> {
+    if let Some(from) = swap_sysctl(path, to)? {
         tracing::info!(sysctl = format!("net/{path}"), from, to, "sysctl changed");
     }
     Ok(())
 }
 
 /// Writes a sysctl and returns its previous value. `None` if it is unchanged, or if its device is gone.
-fn replace(path: &str, to: &str) -> io::Result<Option<String>> {
-    match read(path) {
+fn swap_sysctl(path: &str, to: &str) -> io::Result<Option<String>> {
+    match read_sysctl(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Ok(from) if from == to => Ok(None),
-        from => fs::write(format!("{ROOT}/{path}"), to).and(from).map(Some),
+        from => fs::write(format!("{SYSCTL_ROOT}/{path}"), to).and(from).map(Some),
     }
 }

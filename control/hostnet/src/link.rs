@@ -44,16 +44,16 @@ pub(crate) fn configure(
         netlink.add_address(index, *address)?;
     }
     // List routes after changing addresses: the kernel deletes a route when its source address is removed.
-    let existing = netlink.host_routes()?.into_iter();
-    let existing = existing.filter(|route| route.device == Some(index) && route.has_gateway);
-    let existing: BTreeSet<_> = existing.map(|route| route.prefix).filter(is_managed).collect();
-    for prefix in existing.iter().filter(|prefix| !routes.contains_key(prefix)) {
+    let old_routes = netlink.host_routes()?.into_iter();
+    let old_routes = old_routes.filter(|route| route.device == Some(index) && route.has_gateway);
+    let old_routes: BTreeSet<_> = old_routes.map(|route| route.prefix).filter(is_managed).collect();
+    for prefix in old_routes.iter().filter(|prefix| !routes.contains_key(prefix)) {
         netlink.remove_route(*prefix, index)?;
     }
     let Some(transit) = setup.transit(is_v4) else { return Ok(()) };
     // A permanent neighbour entry keeps offloaded flows working while heddle is down and cannot answer ARP.
     netlink.set_neighbor(index, transit.heddle, setup.heddle_mac)?;
-    let missing_routes = routes.into_iter().filter(|(prefix, _)| !existing.contains(prefix));
+    let missing_routes = routes.into_iter().filter(|(prefix, _)| !old_routes.contains(prefix));
     let results = missing_routes
         .map(|(to, source)| netlink.add_route_from(to, (transit.heddle, index), source));
     // A refused route does not stop the others.

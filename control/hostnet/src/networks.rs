@@ -126,7 +126,7 @@ impl Forward {
     }
 
     /// Whether DNAT serves an IP version.
-    pub(crate) fn translates(&self, is_v4: bool) -> bool {
+    pub(crate) fn has_dnat(&self, is_v4: bool) -> bool {
         self.dnat_sockets().any(|to| to.is_ipv4() == is_v4)
     }
 

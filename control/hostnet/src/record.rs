@@ -32,9 +32,9 @@ pub(crate) struct Record {
 
 impl Record {
     pub(crate) fn load(directory: &Path) -> (Self, PendingMigration) {
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let netns = fs::read_link("/proc/thread-self/ns/net").unwrap_or_default();
-        let scope = format!("{} {}", boot.trim(), netns.display());
+        let scope = format!("{} {}", boot_id.trim(), netns.display());
         let record = fs::read(directory.join(FILE_NAME)).ok();
         let record = record.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
         let has_no_record = record.is_none();

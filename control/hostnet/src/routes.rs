@@ -42,12 +42,12 @@ pub struct Choice {
 
 /// The host's addresses, next hops and routes that conflict with subnets, except those of `device`.
 pub fn foreign(device: &str) -> Result<Vec<IpNet>, netlink::Error> {
-    conflicting(|name| name == device, None)
+    foreign_prefixes(|name| name == device, None)
 }
 
 /// Like [`foreign`], but skips the devices that `is_own` accepts. With `candidates`, only routes to a candidate's
 /// prefix are returned.
-pub fn conflicting(
+pub fn foreign_prefixes(
     is_own: impl Fn(&str) -> bool,
     candidates: Option<&[Candidate]>,
 ) -> Result<Vec<IpNet>, netlink::Error> {
@@ -87,13 +87,13 @@ pub fn choose(
     let mut choice = Choice::default();
     for candidate in order {
         let prefix = candidate.prefix;
-        let route = foreign.iter().find(|route| overlap(**route, prefix));
+        let route = foreign.iter().find(|route| overlaps(**route, prefix));
         let peer = || peers.iter().find(|peer| prefix.contains(*peer));
         let network = || {
             // Routed subnets are disjoint: only the two next to it in order can overlap it.
             let neighbors =
                 [choice.routed.range(..prefix).next_back(), choice.routed.range(prefix..).next()];
-            neighbors.into_iter().flatten().find(|(other, _)| overlap(**other, prefix))
+            neighbors.into_iter().flatten().find(|(other, _)| overlaps(**other, prefix))
         };
         let conflict = route
             .map(|route| Conflict::Route(*route))
@@ -107,7 +107,7 @@ pub fn choose(
     choice
 }
 
-pub(crate) fn overlap(left: IpNet, right: IpNet) -> bool {
+pub(crate) fn overlaps(left: IpNet, right: IpNet) -> bool {
     left.contains(&right) || right.contains(&left)
 }
 
@@ -138,9 +138,9 @@ mod tests {
     fn subnet_that_overlaps_host_route_or_peer_gets_no_route() {
         let candidates = ["10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd00::/64"]
             .map(|net| candidate("n", net));
-        let previous = choose(&candidates, &BTreeMap::new(), &[], &[]).routed;
+        let old_routed = choose(&candidates, &BTreeMap::new(), &[], &[]).routed;
         let (host_routes, peer) = ([net("10.1.0.0/16"), net("10.2.0.7/32")], [10, 3, 0, 9].into());
-        let choice = choose(&candidates, &previous, &host_routes, &[peer]);
+        let choice = choose(&candidates, &old_routed, &host_routes, &[peer]);
         assert_eq!(choice.routed.into_keys().collect::<Vec<_>>(), [net("fd00::/64")]);
         let expected = [
             Conflict::Route(host_routes[0]),

@@ -109,14 +109,14 @@ impl Setup {
 
     /// The placeholder address to which a new connection to the local address `to` is DNATed.
     pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
-        let publications = self.matching(&self.publications, protocol, to);
+        let publications = self.publications_at(&self.publications, protocol, to);
         let mut targets = publications.flat_map(Publication::dnat_targets);
         targets.find(|target| target.is_ipv4() == to.is_ipv4())
     }
 
     /// The port to which a new connection to a local address is redirected if DNAT cannot serve it.
-    pub(crate) fn redirection(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
-        let first = *self.matching(&self.redirected, protocol, to).next()?.ports.start();
+    pub(crate) fn redirect_port(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
+        let first = *self.publications_at(&self.redirected, protocol, to).next()?.ports.start();
         (first != to.port()).then_some(first)
     }
 
@@ -125,7 +125,7 @@ impl Setup {
         self.redirected.iter().map(|publication| *publication.ports.start()).collect()
     }
 
-    fn matching<'a>(
+    fn publications_at<'a>(
         &self,
         publications: &'a [Publication],
         protocol: u8,
@@ -140,7 +140,7 @@ impl Setup {
     /// Whether a local program listens at `to`, which exempts it from DNAT.
     pub(crate) fn is_exempt(&self, protocol: u8, to: SocketAddr) -> bool {
         self.exempt.iter().any(|&(number, socket)| {
-            (number, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
+            (number, socket.port()) == (protocol, to.port()) && bind_covers(socket.ip(), to.ip())
         })
     }
 }
@@ -160,7 +160,7 @@ impl Publication {
         let is_wildcard = |ip: IpAddr| ip.is_unspecified() && ip.is_ipv4() == at.is_ipv4();
         self.protocol == protocol
             && self.ports.contains(&at.port())
-            && self.address.is_none_or(|ip| is_wildcard(ip) || receives(at.ip(), ip))
+            && self.address.is_none_or(|ip| is_wildcard(ip) || bind_covers(at.ip(), ip))
     }
 
     /// The DNAT addresses in the IP versions for which the ports are published. NAT cannot change a packet's IP version.
@@ -172,6 +172,6 @@ impl Publication {
 }
 
 /// Whether a socket that is bound to `bound` can receive packets for `destination`. A socket at `::` may be dual-stack.
-fn receives(bound: IpAddr, destination: IpAddr) -> bool {
+fn bind_covers(bound: IpAddr, destination: IpAddr) -> bool {
     bound == destination || bound.is_unspecified() && (bound.is_ipv6() || destination.is_ipv4())
 }

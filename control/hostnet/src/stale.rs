@@ -20,13 +20,13 @@ pub(crate) struct Changes {
     /// The placeholder addresses of the previous rules.
     pub targets: BTreeSet<IpAddr>,
     /// The published ports that were removed or have a new target.
-    pub withdrawn: Vec<Forward>,
+    pub old_forwards: Vec<Forward>,
     /// The proxy ports to which the previous rules redirected clients.
     pub proxy_ports: BTreeSet<u16>,
     /// Addresses of removed endpoints. An endpoint that reuses one must not receive replies to the old connections.
     pub released: BTreeSet<IpAddr>,
     /// Whether a released address is about to be reused.
-    pub is_reused: bool,
+    pub has_reused_ip: bool,
     /// Subnets whose route was removed, and may be given to another network.
     pub subnets: Vec<IpNet>,
 }
@@ -43,7 +43,7 @@ impl Changes {
     }
 
     pub(crate) fn has_reassignment(&self) -> bool {
-        self.is_reused || !self.subnets.is_empty()
+        self.has_reused_ip || !self.subnets.is_empty()
     }
 }
 
@@ -53,10 +53,10 @@ pub(crate) struct Filter<'a, F> {
     setup: &'a Setup,
     networks: &'a Networks,
     /// The subnets whose connections to external hosts are translated, sorted.
-    translated: Vec<IpNet>,
+    snat_subnets: Vec<IpNet>,
     is_local: F,
     /// By port number: whether any protocol or address has it published.
-    is_published: Vec<bool>,
+    port_is_published: Vec<bool>,
     forwards: HashMap<(u8, SocketAddr), Option<&'a Forward>>,
 }
 
@@ -67,20 +67,20 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         networks: &'a Networks,
         is_local: F,
     ) -> Self {
-        let mut is_published = vec![false; 1 << u16::BITS];
+        let mut port_is_published = vec![false; 1 << u16::BITS];
         for ports in setup.publications.iter().map(|publication| &publication.ports) {
-            is_published[usize::from(*ports.start())..=usize::from(*ports.end())].fill(true);
+            port_is_published[usize::from(*ports.start())..=usize::from(*ports.end())].fill(true);
         }
         let subnets = networks.on_link().flat_map(|device| {
             let subnets = device.addresses.iter().map(IpNet::trunc);
             subnets.filter(|subnet| device.routing.translates(subnet.addr().is_ipv4()))
         });
         let link = setup.transits.iter().map(|transit| transit.heddle.into());
-        let mut translated: Vec<_> =
+        let mut snat_subnets: Vec<_> =
             setup.subnets.iter().map(|net| net.prefix).chain(subnets).chain(link).collect();
-        translated.sort_unstable();
+        snat_subnets.sort_unstable();
         let forwards = HashMap::new();
-        Self { changes, setup, networks, translated, is_local, is_published, forwards }
+        Self { changes, setup, networks, snat_subnets, is_local, port_is_published, forwards }
     }
 
     pub(crate) fn is_stale(&mut self, entry: &Entry) -> bool {
@@ -94,10 +94,10 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
 
     fn is_translated_wrongly(&mut self, entry: &Entry) -> bool {
         let ([source, destination], responder) = (entry.original, entry.reply[0].ip());
-        let redirection = self.setup.redirection(entry.protocol, destination);
+        let redirect_port = self.setup.redirect_port(entry.protocol, destination);
         if entry.status & status::DNAT != 0 && responder == destination.ip() {
             let port = entry.reply[0].port();
-            return self.changes.proxy_ports.contains(&port) && redirection != Some(port);
+            return self.changes.proxy_ports.contains(&port) && redirect_port != Some(port);
         }
         if entry.status & status::DNAT != 0 {
             return self.has_old_target(entry);
@@ -117,10 +117,10 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         // Connections to `::1` go to the userland proxy and are never DNATed.
         let is_proxied = destination.is_ipv6() && destination.ip().is_loopback();
         entry.protocol == protocol::UDP
-            && (redirection.is_some()
+            && (redirect_port.is_some()
                 || !is_proxied
                     && self
-                        .forward(entry)
+                        .find_forward(entry)
                         .is_some_and(|forward| forward.target(destination).is_some()))
             && (self.is_local)(destination.ip())
     }
@@ -129,7 +129,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     /// flow must move when the port passes to another container.
     fn has_old_target(&mut self, entry: &Entry) -> bool {
         let (destination, responder) = (entry.original[1], entry.reply[0]);
-        let forward = self.forward(entry);
+        let forward = self.find_forward(entry);
         if self.changes.targets.contains(&responder.ip()) {
             return !forward
                 .is_some_and(|forward| forward.publication.targets.contains(&responder.ip()));
@@ -138,24 +138,24 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             old.publication.contains(entry.protocol, destination)
                 && old.target(destination) == Some(responder)
         };
-        self.changes.withdrawn.iter().any(has_created_entry)
+        self.changes.old_forwards.iter().any(has_created_entry)
             && (self.is_local)(destination.ip())
             && forward.is_none_or(|forward| {
                 entry.protocol == protocol::UDP && forward.target(destination) != Some(responder)
             })
     }
 
-    fn forward(&mut self, entry: &Entry) -> Option<&'a Forward> {
+    fn find_forward(&mut self, entry: &Entry) -> Option<&'a Forward> {
         let key @ (protocol, to) = (entry.protocol, entry.original[1]);
-        self.is_published[usize::from(to.port())].then_some(())?;
+        self.port_is_published[usize::from(to.port())].then_some(())?;
         let (networks, setup) = (self.networks, self.setup);
         *self.forwards.entry(key).or_insert_with(|| networks.forward(setup, protocol, to))
     }
 
     fn is_masqueraded(&self, address: IpAddr) -> bool {
-        let preceding =
-            &self.translated[..self.translated.partition_point(|subnet| subnet.addr() <= address)];
-        preceding.last().is_some_and(|subnet| subnet.contains(&address))
+        let lower_subnets = &self.snat_subnets
+            [..self.snat_subnets.partition_point(|subnet| subnet.addr() <= address)];
+        lower_subnets.last().is_some_and(|subnet| subnet.contains(&address))
     }
 
     /// Whether external hosts reach an address without NAT. If so, conntrack may have seen a reply as a flow's first packet.
@@ -166,7 +166,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
 }
 
 /// Returns a predicate for the host's own addresses. It tests by `bind`, and caches the result.
-pub(crate) fn local_addresses() -> impl FnMut(IpAddr) -> bool {
+pub(crate) fn local_address_test() -> impl FnMut(IpAddr) -> bool {
     let mut cache = HashMap::new();
     move |address| *cache.entry(address).or_insert_with(|| UdpSocket::bind((address, 0)).is_ok())
 }
@@ -220,7 +220,7 @@ mod tests {
     fn unpublishing_a_port_makes_only_its_own_dnat_entries_stale() {
         let mut forward = Forward::to_placeholders(publication(60..=61));
         forward.sockets = vec!["10.0.9.5:80".parse().unwrap()];
-        let changes = Changes { rules: true, withdrawn: vec![forward], ..Changes::default() };
+        let changes = Changes { rules: true, old_forwards: vec![forward], ..Changes::default() };
         for (sockets, expected) in [
             (["192.0.2.7:9", "192.0.2.1:61", "10.0.9.5:81"], true),
             (["192.0.2.7:9", "192.0.2.1:61", "10.0.9.6:81"], false),

@@ -32,10 +32,10 @@ pub fn listen(text: &str) {
     keyring.configure(&KeyingSpec { address, peers: vec![peer], ..KeyingSpec::default() }, now);
     for line in text.lines() {
         if line.starts_with(RECONNECT_MARK) || conn.is_none() {
-            let accepted = keyring.next_connection_id();
-            conn = Some(accepted);
+            let accepted_id = keyring.next_connection_id();
+            conn = Some(accepted_id);
             let secret = Secret(Zeroizing::new([7; 32]));
-            keyring.handle_event(accepted, Event::Accepted(peer.fingerprint, secret), now);
+            keyring.handle_event(accepted_id, Event::Accepted(peer.fingerprint, secret), now);
         }
         let message = Message::decode(line.trim_start_matches(RECONNECT_MARK));
         if let Some((conn, message)) = conn.zip(message) {

@@ -97,7 +97,7 @@ pub(crate) struct Keyring {
     /// The earliest time at which the first key exchange with another new peer may start, which paces the handshakes.
     next_handshake_time: Duration,
     /// State from the previous process, for peers that have not been configured yet.
-    saved: HashMap<Fingerprint, peer_state::Saved>,
+    saved_peers: HashMap<Fingerprint, peer_state::Saved>,
     cx: Context,
 }
 
@@ -113,7 +113,7 @@ struct Context {
     foreign_spis: HashSet<Spi>,
     /// Whether this host has an underlay address.
     has_address: bool,
-    last_connection: u64,
+    last_conn_id: u64,
     connections: HashMap<ConnectionId, PeerId>,
     random: Random,
     actions: VecDeque<Action>,
@@ -128,19 +128,19 @@ impl Keyring {
             spis: HashSet::new(),
             foreign_spis: HashSet::new(),
             has_address: false,
-            last_connection: 0,
+            last_conn_id: 0,
             connections: HashMap::new(),
             random,
             actions: VecDeque::new(),
         };
-        let (peers, by_fingerprint, timers, saved) = Default::default();
-        Self { peers, by_fingerprint, timers, next_handshake_time: Duration::ZERO, saved, cx }
+        let (peers, by_fingerprint, timers, saved_peers) = Default::default();
+        Self { peers, by_fingerprint, timers, next_handshake_time: Duration::ZERO, saved_peers, cx }
     }
 
     /// Takes over a previous process's state. Each peer's part applies once that peer is configured.
     pub(crate) fn restore(&mut self, saved: Saved) {
-        self.cx.last_connection = saved.last.0;
-        self.saved = saved.peers.into_iter().collect();
+        self.cx.last_conn_id = saved.last.0;
+        self.saved_peers = saved.peers.into_iter().collect();
     }
 
     /// Aborts running exchanges and returns the state for a hot restart. The caller must execute the
@@ -152,7 +152,7 @@ impl Keyring {
                 peers.push((state.peer.fingerprint, state.save(cx)))
             });
         }
-        Saved { last: ConnectionId(self.cx.last_connection), peers }
+        Saved { last: ConnectionId(self.cx.last_conn_id), peers }
     }
 
     pub(crate) fn configure(&mut self, spec: &KeyingSpec, now: Duration) {
@@ -162,16 +162,16 @@ impl Keyring {
         let policy = spec.policy;
         let parameters_changed =
             (old_policy.cipher, old_policy.udp_encap) != (policy.cipher, policy.udp_encap);
-        let desired: BTreeMap<PeerId, &Peer> = spec.peers.iter().map(|p| (p.id, p)).collect();
+        let desired_peers: BTreeMap<PeerId, &Peer> = spec.peers.iter().map(|p| (p.id, p)).collect();
         let is_retained = |state: &PeerState| {
-            let peer = desired.get(&state.peer.id);
+            let peer = desired_peers.get(&state.peer.id);
             peer.is_some_and(|peer| peer.fingerprint == state.peer.fingerprint)
         };
         self.matching_peers(|state| !is_retained(state))
             .into_iter()
             .for_each(|id| self.remove(id, now));
         let needs_reschedule = old_policy != policy || had_address != self.cx.has_address;
-        for (id, peer) in desired {
+        for (id, peer) in desired_peers {
             let Some(state) = self.peers.get(&id) else {
                 self.insert(*peer, now);
                 continue;
@@ -214,9 +214,9 @@ impl Keyring {
 
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
         // Each peer's timer fires at most once per call. A timer that is rearmed for `now` fires in the next call.
-        let due = self.timers.iter().take_while(|(due, _)| *due <= now);
-        let due: Vec<PeerId> = due.map(|(_, peer)| *peer).collect();
-        for peer in due {
+        let due_timers = self.timers.iter().take_while(|(due, _)| *due <= now);
+        let due_peers: Vec<PeerId> = due_timers.map(|(_, peer)| *peer).collect();
+        for peer in due_peers {
             self.update_peer(peer, now, PeerState::handle_timeout);
         }
     }
@@ -245,7 +245,7 @@ impl Keyring {
 
     fn insert(&mut self, peer: Peer, now: Duration) {
         let start = self.reserve_handshake_time(now);
-        let state = match self.saved.remove(&peer.fingerprint) {
+        let state = match self.saved_peers.remove(&peer.fingerprint) {
             Some(saved) => PeerState::restored(peer, saved, &mut self.cx),
             None => PeerState::new(peer, start),
         };
@@ -290,8 +290,8 @@ impl Keyring {
 
 impl Context {
     fn next_connection_id(&mut self) -> ConnectionId {
-        self.last_connection += 1;
-        ConnectionId(self.last_connection)
+        self.last_conn_id += 1;
+        ConnectionId(self.last_conn_id)
     }
 
     fn connect(&mut self, peer: Peer) -> ConnectionId {

@@ -92,11 +92,11 @@ impl Thread {
         workers: u8,
         saved: Saved,
     ) -> Result<(Self, UnboundedReceiver<Batch>), StartError> {
-        let (commands, batches) = unbounded_channel();
+        let (batch_sender, batches) = unbounded_channel();
         let mut keyring =
             Keyring::new(Host { fingerprint: identity.fingerprint(), workers }, Box::new(random));
         keyring.restore(saved);
-        let exchanges = KeyExchangeIo {
+        let exchange_io = KeyExchangeIo {
             keyring,
             tls: Tls::new(identity)?,
             port: KEY_EXCHANGE_PORT,
@@ -107,12 +107,12 @@ impl Thread {
             connections: HashMap::new(),
             handshakes: BTreeMap::new(),
             events: unbounded_channel(),
-            commands,
+            batch_sender,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let work = move |requests| {
             confine(SandboxProfile::Serve);
-            runtime.block_on(exchanges.run(requests));
+            runtime.block_on(exchange_io.run(requests));
         };
         Ok((Self(ServiceThread::start("keys", work)?), batches))
     }
@@ -174,7 +174,7 @@ struct KeyExchangeIo {
     /// Incoming connections that are not authenticated yet, with their source addresses.
     handshakes: BTreeMap<ConnectionId, IpAddr>,
     events: (EventSender, UnboundedReceiver<(ConnectionId, Event)>),
-    commands: UnboundedSender<Batch>,
+    batch_sender: UnboundedSender<Batch>,
 }
 
 impl KeyExchangeIo {
@@ -249,7 +249,7 @@ impl KeyExchangeIo {
             Action::Apply { peer, commands, conn } => {
                 let confirmation = conn.map(|conn| (conn, self.events.0.clone()));
                 // This fails only after the control thread has exited.
-                let _ = self.commands.send(Batch { peer, commands, confirmation });
+                let _ = self.batch_sender.send(Batch { peer, commands, confirmation });
             }
             // A refusal is expected if the peer has no endpoint in the network, or has not learned of this host yet.
             Action::LogFailure(Peer { address, .. }, failure @ KeyExchangeError::Refused) => {
@@ -282,7 +282,7 @@ impl KeyExchangeIo {
     fn listen(&mut self) {
         let Some(address) = self.address.filter(|_| self.listener.is_none()) else { return };
         let address = SocketAddr::new(address, self.port);
-        match listener(address) {
+        match bind_listener(address) {
             Ok(listener) => {
                 self.listener = Some(listener);
                 // While the local address was missing, outgoing connections failed too, so they are retried now.
@@ -339,9 +339,9 @@ impl KeyExchangeIo {
             let connection = stream.get_ref().1;
             let secret =
                 tls::export_secret(connection).map_err(|error| tls::classify_failure(&error))?;
-            let from =
+            let client_fingerprint =
                 tls::peer_fingerprint(connection).map_err(|error| tls::classify_failure(&error))?;
-            Ok((stream.into(), Event::Accepted(from, secret)))
+            Ok((stream.into(), Event::Accepted(client_fingerprint, secret)))
         });
     }
 
@@ -411,8 +411,8 @@ async fn accept(listener: Option<&TcpListener>) -> (TcpStream, IpAddr) {
     }
 }
 
-fn listener(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = socket(address.ip())?;
+fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = new_socket(address.ip())?;
     // Connections of a previous process may be in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
@@ -421,7 +421,7 @@ fn listener(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Connects from this host's underlay address, which the peer checks.
 async fn connect_from(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
-    let socket = socket(to.ip())?;
+    let socket = new_socket(to.ip())?;
     if let Some(from) = from {
         socket.bind(SocketAddr::new(from, 0))?;
     }
@@ -430,14 +430,14 @@ async fn connect_from(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStr
     Ok(stream)
 }
 
-fn socket(address: IpAddr) -> io::Result<TcpSocket> {
+fn new_socket(address: IpAddr) -> io::Result<TcpSocket> {
     if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }
 
 /// Classifies an I/O error of a connection, by its TLS error if it has one.
 fn classify_error(error: io::Error) -> KeyExchangeError {
-    let tls = error.get_ref().and_then(|source| source.downcast_ref());
-    tls.map_or(KeyExchangeError::Broken, tls::classify_failure)
+    let tls_error = error.get_ref().and_then(|source| source.downcast_ref());
+    tls_error.map_or(KeyExchangeError::Broken, tls::classify_failure)
 }
 
 /// The time since boot, including suspend.

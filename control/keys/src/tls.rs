@@ -49,8 +49,8 @@ impl Trust for PinnedFingerprints {
         if self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&fingerprint) {
             return Ok(());
         }
-        let unknown = OtherError(Arc::new(UnknownCertificate(fingerprint)));
-        Err(CertificateError::Other(unknown).into())
+        let unknown_cert_error = OtherError(Arc::new(UnknownCertificate(fingerprint)));
+        Err(CertificateError::Other(unknown_cert_error).into())
     }
 }
 

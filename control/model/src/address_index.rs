@@ -15,9 +15,9 @@ use super::{Endpoint, MacKey, Model, Remote};
 /// Maps IP addresses, aliases and the names of remotes to MAC addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AddressIndex {
-    addresses: Map<(SegmentId, IpAddr), MacAddr>,
+    macs_by_ip: Map<(SegmentId, IpAddr), MacAddr>,
     /// Keyed by segment, hash of a name or alias, and MAC address, because several endpoints may have the same name.
-    names: Map<(SegmentId, u64, MacAddr), ()>,
+    name_index: Map<(SegmentId, u64, MacAddr), ()>,
 }
 
 /// An endpoint of a network, on this host or another.
@@ -37,51 +37,51 @@ impl AddressIndex {
             remote.addresses.iter().map(|net| ((remote.segment, net.addr()), remote.mac))
         });
         let names = remotes.values().flat_map(|remote| name_keys(remote)).map(|key| (key, ()));
-        Self { addresses: addresses.collect(), names: names.collect() }
+        Self { macs_by_ip: addresses.collect(), name_index: names.collect() }
     }
 
     pub(crate) fn add_remote(&mut self, remote: &Remote) {
         self.add(remote.segment, remote.mac, &remote.addresses);
-        name_keys(remote).for_each(|key| _ = self.names.insert(key, ()));
+        name_keys(remote).for_each(|key| _ = self.name_index.insert(key, ()));
     }
 
     pub(crate) fn remove_remote(&mut self, remote: &Remote) {
         self.remove(remote.segment, remote.mac, &remote.addresses);
-        name_keys(remote).for_each(|key| _ = self.names.remove(&key));
+        name_keys(remote).for_each(|key| _ = self.name_index.remove(&key));
     }
 
     pub(crate) fn add_endpoint(&mut self, (segment, mac): MacKey, endpoint: &Endpoint) {
         self.add(segment, mac, &endpoint.addresses);
         for alias in &endpoint.spec.aliases {
-            self.names.insert(hashed_key(segment, alias, mac), ());
+            self.name_index.insert(hashed_key(segment, alias, mac), ());
         }
     }
 
     pub(crate) fn remove_endpoint(&mut self, (segment, mac): MacKey, endpoint: &Endpoint) {
         self.remove(segment, mac, &endpoint.addresses);
         for alias in &endpoint.spec.aliases {
-            self.names.remove(&hashed_key(segment, alias, mac));
+            self.name_index.remove(&hashed_key(segment, alias, mac));
         }
     }
 
     /// The endpoints and remotes that have a name or alias with the same hash as `name`. The caller must compare the names.
     fn candidates(&self, segment: SegmentId, name: &str) -> impl Iterator<Item = MacKey> {
         let first = hashed_key(segment, name, MacAddr::default());
-        let keys = self.names.from(&first).map(|(key, ())| *key);
+        let keys = self.name_index.from(&first).map(|(key, ())| *key);
         keys.take_while(move |key| (key.0, key.1) == (segment, first.1)).map(|key| (key.0, key.2))
     }
 
     fn add(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
         for net in addresses {
-            self.addresses.insert((segment, net.addr()), mac);
+            self.macs_by_ip.insert((segment, net.addr()), mac);
         }
     }
 
     /// Removes the addresses, except those that have since been assigned to another MAC address.
     fn remove(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
         for entry in addresses.iter().map(|net| (segment, net.addr())) {
-            if self.addresses.get(&entry) == Some(&mac) {
-                self.addresses.remove(&entry);
+            if self.macs_by_ip.get(&entry) == Some(&mac) {
+                self.macs_by_ip.remove(&entry);
             }
         }
     }
@@ -98,7 +98,7 @@ impl Model {
                 local.or_else(|| self.remote_by_name(segment, name))
             }
             BackendTarget::Address(address, _) => {
-                let key = (segment, *self.whereabouts.addresses.get(&(segment, *address))?);
+                let key = (segment, *self.whereabouts.macs_by_ip.get(&(segment, *address))?);
                 let local = self.residents.get(&key).map(|endpoint| EndpointRef::from(&**endpoint));
                 local.or_else(|| self.remotes.get(&key).map(|remote| EndpointRef::from(&**remote)))
             }
@@ -133,14 +133,14 @@ impl Model {
     /// The names of the local and remote endpoints that have the alias `target`, each with the index of that alias in its alias list.
     pub fn with_alias(&self, segment: SegmentId, target: &BackendTarget) -> Vec<(&String, usize)> {
         let BackendTarget::Endpoint(alias) = target else { return Vec::new() };
-        let with_position = |key: MacKey| {
+        let with_alias_index = |key: MacKey| {
             let (name, aliases) = match (self.residents.get(&key), self.remotes.get(&key)) {
                 (Some(endpoint), _) => (&endpoint.spec.name, &endpoint.spec.aliases),
                 (None, remote) => (remote?.spec.name.as_ref()?, &remote?.spec.aliases),
             };
             Some((name, aliases.iter().position(|other| other == alias)?))
         };
-        self.whereabouts.candidates(segment, alias).filter_map(with_position).collect()
+        self.whereabouts.candidates(segment, alias).filter_map(with_alias_index).collect()
     }
 
     fn remote_by_name(&self, segment: SegmentId, name: &str) -> Option<EndpointRef<'_>> {

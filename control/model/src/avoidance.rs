@@ -72,7 +72,7 @@ impl Model {
 
 impl Inventory {
     /// Plans a change of the peers whose backends get no new connections; `None` if they are unchanged.
-    pub fn avoid(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
+    pub fn avoid_peers(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
         if *self.model.avoided_peers == peers {
             return None;
         }
@@ -84,11 +84,11 @@ impl Inventory {
             };
             service.targets().any(is_avoidance_changed)
         };
-        let change = |service: &Arc<Service>| Change::ServiceChanged {
+        let to_change = |service: &Arc<Service>| Change::ServiceChanged {
             old: Arc::clone(service),
             new: Arc::clone(service),
         };
-        let changes = self.model.services.values().filter(is_affected).map(change).collect();
+        let changes = self.model.services.values().filter(is_affected).map(to_change).collect();
         Some(Plan { next, changes, ..Plan::default() })
     }
 }

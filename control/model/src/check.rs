@@ -159,12 +159,12 @@ fn show_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::
         (false, Transport::Auto) => ", without checksums when using af_xdp",
     };
     writeln!(f, ", io {}, VXLAN on port {}{checksum}", spec.io, spec.vxlan_port)?;
-    let mut remotes: HashMap<_, usize> = HashMap::new();
+    let mut remote_counts: HashMap<_, usize> = HashMap::new();
     for remote in model.remotes.values() {
-        *remotes.entry(remote.peer).or_default() += 1;
+        *remote_counts.entry(remote.peer).or_default() += 1;
     }
     for peer in model.peers.values() {
-        let count = remotes.get(&peer.id).copied().unwrap_or_default();
+        let count = remote_counts.get(&peer.id).copied().unwrap_or_default();
         let config::Peer { name, address, .. } = &peer.spec;
         writeln!(f, "  peer     {name} at {address}, {}", pluralise(count, "remote"))?;
     }
@@ -182,17 +182,17 @@ fn show_parent(
     networks: &HashMap<SegmentId, &str>,
 ) -> fmt::Result {
     writeln!(f, "\nparent {}, mtu {}, io {}", uplink.device, uplink.mtu, uplink.io)?;
-    let mut tagged = Vec::new();
+    let mut vlan_labels = Vec::new();
     for (segment, tagging) in uplink.trunk.segments() {
         let name = networks.get(&segment).copied().unwrap_or("trunk only");
         match tagging {
             Tagging::Native(None) => writeln!(f, "  untagged {name}")?,
             Tagging::Native(Some(vid)) => writeln!(f, "  untagged vlan {vid}, {name}")?,
-            Tagging::Tagged(vid) => tagged.push((vid, name)),
+            Tagging::Tagged(vid) => vlan_labels.push((vid, name)),
         }
     }
-    tagged.sort_unstable();
-    tagged.iter().try_for_each(|(vid, name)| writeln!(f, "  tagged   vlan {vid}, {name}"))
+    vlan_labels.sort_unstable();
+    vlan_labels.iter().try_for_each(|(vid, name)| writeln!(f, "  tagged   vlan {vid}, {name}"))
 }
 
 fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Result {
@@ -288,11 +288,11 @@ fn show_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result
 
 fn show_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::Result {
     let spec = &service.spec;
-    let port = |port: &Listener| match port.host_ports() {
+    let format_port = |port: &Listener| match port.host_ports() {
         Some(published) => format!("{port} published as {published}"),
         None => port.to_string(),
     };
-    let ports: Vec<_> = spec.ports.iter().map(port).collect();
+    let ports: Vec<_> = spec.ports.iter().map(format_port).collect();
     let ports = if ports.is_empty() { "no ports".to_owned() } else { comma_separated(&ports) };
     let backends = pluralise(spec.backends.len(), "backend");
     let (vips, automatic) =

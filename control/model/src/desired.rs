@@ -107,29 +107,29 @@ impl Desired {
     pub fn new(config: &Config, stored: &[Stored]) -> (Self, Vec<Skipped>) {
         let mut desired = Self::default();
         let mut skipped = Vec::new();
-        let mut record = |name: &str, result| record_conflict(&mut skipped, name, result);
+        let mut record_skip = |name: &str, result| record_conflict(&mut skipped, name, result);
         if let Some(underlay) = &config.underlay {
             desired.set_underlay(underlay.clone());
         }
         for peer in &config.peers {
-            record(&peer.name, desired.add_peer(Origin::File, peer.clone()));
+            record_skip(&peer.name, desired.add_peer(Origin::File, peer.clone()));
         }
         for sa in &config.sas {
-            record(&sa.peer, desired.validator.add_sa(sa));
+            record_skip(&sa.peer, desired.validator.add_sa(sa));
             desired.has_tunnel_sa |= sa.tunnel && sa.direction == config::Direction::Out;
         }
         for network in &config.networks {
-            record(&network.name, desired.insert_network(Origin::File, network.clone()));
+            record_skip(&network.name, desired.insert_network(Origin::File, network.clone()));
         }
         for service in &config.services {
-            record(&service.name, desired.add_service(Origin::File, Arc::clone(service)));
+            record_skip(&service.name, desired.add_service(Origin::File, Arc::clone(service)));
         }
         for port in &config.ports {
-            record(&port.name, desired.insert_port(Origin::File, port.clone()));
+            record_skip(&port.name, desired.insert_port(Origin::File, port.clone()));
         }
         for remote in &config.remotes {
             let name = remote.name.as_deref().unwrap_or_default();
-            record(name, desired.add_remote(Origin::File, Arc::clone(remote)));
+            record_skip(name, desired.add_remote(Origin::File, Arc::clone(remote)));
         }
         desired.add_stored(config, stored, &mut skipped);
         (desired, skipped)
@@ -204,7 +204,7 @@ impl Desired {
             }
             Stored::Service(_) => {
                 let service = config::Service::from_stored(body)?;
-                self.add_service(Origin::of(&service), Arc::new(service))
+                self.add_service(Origin::of_service(&service), Arc::new(service))
             }
         }
     }

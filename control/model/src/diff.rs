@@ -115,7 +115,7 @@ impl Change {
     }
 
     /// Whether this change concerns the TAP that connects the host's kernel to a network, which is added and removed with the network.
-    pub fn is_of_host_port(&self) -> bool {
+    pub fn affects_host_port(&self) -> bool {
         match self {
             Self::EndpointAdded(endpoint)
             | Self::EndpointRemoved(endpoint)
@@ -146,58 +146,58 @@ impl Model {
     /// is removed and added.
     pub fn diff(old: &Self, new: &Self) -> Vec<Change> {
         let mut changes = Vec::new();
-        let is_kept =
+        let still_exists =
             |e: &Arc<Endpoint>| new.endpoints.get(&e.spec.name).is_some_and(|n| n.id == e.id);
-        let removed = old.endpoints.values().filter(|endpoint| !is_kept(endpoint));
+        let removed = old.endpoints.values().filter(|endpoint| !still_exists(endpoint));
         changes.extend(removed.cloned().map(Change::EndpointRemoved));
-        let is_kept =
+        let still_exists =
             |n: &Arc<Network>| new.networks.get(&n.spec.name).is_some_and(|m| m.id == n.id);
-        let removed = old.networks.values().filter(|network| !is_kept(network));
+        let removed = old.networks.values().filter(|network| !still_exists(network));
         changes.extend(removed.cloned().map(Change::NetworkRemoved));
-        let is_kept = |u: &Arc<Uplink>| new.uplinks.contains_key(&u.device);
-        let removed = old.uplinks.values().filter(|uplink| !is_kept(uplink));
+        let still_exists = |u: &Arc<Uplink>| new.uplinks.contains_key(&u.device);
+        let removed = old.uplinks.values().filter(|uplink| !still_exists(uplink));
         changes.extend(removed.cloned().map(Change::UplinkRemoved));
-        let is_kept = |p: &Arc<Peer>| new.peers.contains_key(&p.spec.name);
-        let removed = old.peers.values().filter(|peer| !is_kept(peer));
+        let still_exists = |p: &Arc<Peer>| new.peers.contains_key(&p.spec.name);
+        let removed = old.peers.values().filter(|peer| !still_exists(peer));
         changes.extend(removed.cloned().map(Change::PeerRemoved));
         let old_underlay = old.underlay.as_ref();
         let is_kept = |u: &&Arc<Underlay>| new.underlay.as_ref().is_some_and(|new| new.id == u.id);
         changes.extend(old_underlay.filter(|u| !is_kept(u)).cloned().map(Change::UnderlayRemoved));
         if let Some(new) = &new.underlay {
-            let changed = |old, new| Change::UnderlayChanged { old, new };
+            let to_change = |old, new| Change::UnderlayChanged { old, new };
             let old = old_underlay.filter(is_kept);
-            changes.extend(change_between(old, new, Change::UnderlayAdded, changed));
+            changes.extend(change_between(old, new, Change::UnderlayAdded, to_change));
         }
         for new in new.uplinks.values() {
-            let changed = |old, new| Change::UplinkChanged { old, new };
+            let to_change = |old, new| Change::UplinkChanged { old, new };
             changes.extend(change_between(
                 old.uplinks.get(&new.device),
                 new,
                 Change::UplinkAdded,
-                changed,
+                to_change,
             ));
         }
         for new in new.peers.values() {
-            let changed = |old, new| Change::PeerChanged { old, new };
+            let to_change = |old, new| Change::PeerChanged { old, new };
             changes.extend(change_between(
                 old.peers.get(&new.spec.name),
                 new,
                 Change::PeerAdded,
-                changed,
+                to_change,
             ));
         }
         changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
         for new in new.endpoints.values() {
             let old = old.endpoints.get(&new.spec.name).filter(|old| old.id == new.id);
-            let changed = |old, new| Change::EndpointChanged { old, new };
-            changes.extend(change_between(old, new, Change::EndpointAdded, changed));
+            let to_change = |old, new| Change::EndpointChanged { old, new };
+            changes.extend(change_between(old, new, Change::EndpointAdded, to_change));
         }
-        let changed = |old, new| Change::RemoteChanged { old, new };
+        let to_change = |old, new| Change::RemoteChanged { old, new };
         let (added, removed) = (Change::RemoteAdded, Change::RemoteRemoved);
-        changes.extend(diff_map(&old.remotes, &new.remotes, added, changed, removed));
-        let changed = |old, new| Change::ServiceChanged { old, new };
+        changes.extend(diff_map(&old.remotes, &new.remotes, added, to_change, removed));
+        let to_change = |old, new| Change::ServiceChanged { old, new };
         let (added, removed) = (Change::ServiceAdded, Change::ServiceRemoved);
-        changes.extend(diff_map(&old.services, &new.services, added, changed, removed));
+        changes.extend(diff_map(&old.services, &new.services, added, to_change, removed));
         changes
     }
 }

@@ -30,17 +30,17 @@ pub enum Error {
 /// IDs of one kind. The lowest free ID is allocated first, so that tables stay short.
 #[derive(Debug, Clone)]
 struct IdPool {
-    what: &'static str,
+    kind_name: &'static str,
     range: RangeInclusive<u16>,
     /// The allocator's state. Its `owners` are the ID assignments inherited from the previous process.
     state: IdPoolState,
-    retired: BTreeSet<u16>,
+    retired_ids: BTreeSet<u16>,
 }
 
 impl IdPool {
-    fn new(what: &'static str, range: RangeInclusive<u16>) -> Self {
+    fn new(kind_name: &'static str, range: RangeInclusive<u16>) -> Self {
         let state = IdPoolState { next_unused: Some(*range.start()), ..IdPoolState::default() };
-        Self { what, range, state, retired: BTreeSet::new() }
+        Self { kind_name, range, state, retired_ids: BTreeSet::new() }
     }
 
     fn take_inherited(&mut self, owner: Owner<'_>) -> Option<u16> {
@@ -49,14 +49,14 @@ impl IdPool {
     }
 
     fn allocate(&mut self) -> Result<u16, Error> {
-        let Self { what, range, state, retired } = self;
+        let Self { kind_name, range, state, retired_ids } = self;
         if let Some(id) = state.free.pop_first() {
             return Ok(id);
         }
         let id = state.next_unused.ok_or(Error::Exhausted {
-            what,
+            what: kind_name,
             total: range.len(),
-            retired: retired.len(),
+            retired: retired_ids.len(),
         })?;
         state.next_unused = id.checked_add(1).filter(|next| range.contains(next));
         Ok(id)
@@ -65,13 +65,13 @@ impl IdPool {
     fn retire(&mut self, id: u16) -> Result<(), Error> {
         let IdPoolState { next_unused, free, .. } = &self.state;
         let was_allocated = self.range.contains(&id) && next_unused.is_none_or(|next| id < next);
-        let was_in_use = was_allocated && !free.contains(&id) && self.retired.insert(id);
-        was_in_use.then_some(()).ok_or(Error::NotInUse { what: self.what, id })
+        let was_in_use = was_allocated && !free.contains(&id) && self.retired_ids.insert(id);
+        was_in_use.then_some(()).ok_or(Error::NotInUse { what: self.kind_name, id })
     }
 
     fn release(&mut self, id: u16) -> Result<(), Error> {
-        if !self.retired.remove(&id) {
-            return Err(Error::NotRetired { what: self.what, id });
+        if !self.retired_ids.remove(&id) {
+            return Err(Error::NotRetired { what: self.kind_name, id });
         }
         self.state.free.insert(id);
         Ok(())
@@ -127,7 +127,7 @@ impl Ids {
     }
 
     /// The segment ID that `owner` had in the previous process, or else a new one.
-    pub(crate) fn segment_of(&mut self, owner: Owner<'_>) -> Result<SegmentId, Error> {
+    pub(crate) fn assign_segment(&mut self, owner: Owner<'_>) -> Result<SegmentId, Error> {
         self.segments
             .take_inherited(owner)
             .map_or_else(|| self.segments.allocate(), Ok)
@@ -135,7 +135,7 @@ impl Ids {
     }
 
     /// The port ID that `owner` had in the previous process, or else a new one.
-    pub(crate) fn port_of(&mut self, owner: Owner<'_>) -> Result<PortId, Error> {
+    pub(crate) fn assign_port(&mut self, owner: Owner<'_>) -> Result<PortId, Error> {
         self.ports.take_inherited(owner).map(PortId).map_or_else(|| self.allocate_port(), Ok)
     }
 

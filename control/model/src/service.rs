@@ -70,7 +70,7 @@ pub(crate) type Drains = Map<(String, BackendTarget), Duration>;
 
 impl Origin {
     /// The origin of a service that is not in the file.
-    pub(crate) fn of(service: &config::Service) -> Self {
+    pub(crate) fn of_service(service: &config::Service) -> Self {
         if service.host.is_some() { Self::Cluster } else { Self::Api }
     }
 }
@@ -98,7 +98,7 @@ impl Service {
 
     /// The backends that `spec` no longer lists but that are still draining. They come from the service's previous version `old`, or after
     /// a restart from the stored `drains`.
-    pub(crate) fn removed(
+    pub(crate) fn removed_backends(
         old: Option<&Self>,
         spec: &config::Service,
         drains: &Drains,

@@ -55,7 +55,7 @@ impl Model {
     }
 
     /// Whether a service of the network lists one of these aliases as a backend.
-    pub(crate) fn selects_any(&self, network: &str, aliases: &[String]) -> bool {
+    pub(crate) fn has_alias_backend(&self, network: &str, aliases: &[String]) -> bool {
         let Some(network) = self.networks.get(network) else { return false };
         let target = |alias: &String| (network.id, BackendTarget::Endpoint(alias.clone()));
         aliases.iter().any(|alias| self.services_with_backend(target(alias)).next().is_some())
@@ -71,10 +71,10 @@ impl Model {
         let mut alias_matches = BTreeMap::new();
         for backend in &spec.backends {
             for (name, position) in self.with_alias(segment, &backend.place) {
-                let place = BackendTarget::Endpoint(name.clone());
-                let first = alias_matches.entry(place).or_insert((position, backend));
-                if position < first.0 {
-                    *first = (position, backend);
+                let backend_target = BackendTarget::Endpoint(name.clone());
+                let best_match = alias_matches.entry(backend_target).or_insert((position, backend));
+                if position < best_match.0 {
+                    *best_match = (position, backend);
                 }
             }
         }

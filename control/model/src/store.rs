@@ -26,7 +26,7 @@ use crate::{DrainRecord, ListenerKey, PublishedRecord, Stored, VniRecord};
 use reserve::ReservedSpace;
 
 /// The version of the state file's format. A file with a higher version was written by a newer heddle.
-const FORMAT: u64 = 1;
+const FORMAT_VERSION: u64 = 1;
 const FILE_NAME: &str = "heddle.redb";
 const RESERVE_FILE_NAME: &str = "reserve";
 
@@ -53,7 +53,8 @@ const VNIS: TableDefinition<'_, &str, u32> = TableDefinition::new("vnis");
 const DRAINS: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("drains");
 
 /// Maps a service, protocol and target port to the allocated published port.
-const PUBLISHED: TableDefinition<'_, (&str, u8, u16), u16> = TableDefinition::new("published");
+const PUBLISHED_PORTS: TableDefinition<'_, (&str, u8, u16), u16> =
+    TableDefinition::new("published");
 /// Maps a network, table name and key to a value of plugin data.
 const DATA: TableDefinition<'_, (&str, &str, &str), &str> = TableDefinition::new("data");
 
@@ -65,7 +66,7 @@ pub enum Error {
     Directory { path: PathBuf, source: std::io::Error },
     #[error("{}: in use by another heddle; give each its own [host] state directory", path.display())]
     InUse { path: PathBuf },
-    #[error("{}: written in format {found}, and this version reads up to {FORMAT}", path.display())]
+    #[error("{}: written in format {found}, and this version reads up to {FORMAT_VERSION}", path.display())]
     Newer { path: PathBuf, found: u64 },
     #[error("{}: intact, but in redb's file format {found}, which this version cannot read; keep the file, \
          and convert a copy with `Database::upgrade` of redb 2.6", path.display())]
@@ -161,7 +162,7 @@ impl Store {
         let reserve = ReservedSpace::new(directory.join(RESERVE_FILE_NAME));
         let mut store = Self { database, path, deferred_writes: None, reserve };
         store.init_tables()?;
-        store.reserve.fill();
+        store.reserve.preallocate();
         Ok(store)
     }
 
@@ -213,7 +214,7 @@ impl Store {
         if result.is_err() && edits.iter().any(Edit::is_removal) && self.reserve.release() {
             result = self.try_write(records, edits);
         }
-        self.reserve.fill();
+        self.reserve.preallocate();
         result
     }
 
@@ -228,8 +229,8 @@ impl Store {
                 match lease {
                     None => leases.remove(key)?,
                     Some(lease) => {
-                        let until = lease.rests_until.map(nanoseconds);
-                        leases.insert(key, (lease.owner.as_str(), until))?
+                        let quarantine_end = lease.rests_until.map(nanoseconds);
+                        leases.insert(key, (lease.owner.as_str(), quarantine_end))?
                     }
                 };
             }
@@ -264,10 +265,10 @@ impl Store {
         let metadata =
             self.read(|read| read_rows(read, META, |key, value| Ok((key == "format", value))))?;
         match metadata.into_iter().find_map(|(is_format, value)| is_format.then_some(value)) {
-            Some(FORMAT) => Ok(()),
+            Some(FORMAT_VERSION) => Ok(()),
             Some(found) => Err(Error::Newer { path: self.path.clone(), found }),
             None => self.transaction(|write| {
-                write.open_table(META)?.insert("format", FORMAT)?;
+                write.open_table(META)?.insert("format", FORMAT_VERSION)?;
                 write.open_table(LEASES)?;
                 write.open_table(NETWORKS)?;
                 write.open_table(ENDPOINTS)?;
@@ -289,10 +290,10 @@ impl Store {
         change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), Error> {
         self.with_database(|database| {
-            let write = database.begin_write()?;
-            change(&write)?;
+            let write_txn = database.begin_write()?;
+            change(&write_txn)?;
             // A commit is durable before it returns (`Durability::Immediate`, the default).
-            Ok(write.commit()?)
+            Ok(write_txn.commit()?)
         })
     }
 
@@ -334,22 +335,22 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
     read.open_table(LEASES)?;
     read.open_table(DEVICES)?;
     let leases = read_rows(read, LEASES, |(network, address), (owner, until)| {
-        let invalid = |_| format!("a lease has the invalid address {address:?}");
-        let address = address.parse().map_err(invalid)?;
+        let invalid_error = |_| format!("a lease has the invalid address {address:?}");
+        let address = address.parse().map_err(invalid_error)?;
         let lease = Lease { owner: owner.to_owned(), rests_until: until.map(Duration::from_nanos) };
         Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
     })?;
-    let sites = read_rows(read, DEVICES, |(netns, name), alias| {
+    let devices = read_rows(read, DEVICES, |(netns, name), alias| {
         Ok(DeviceLocation { netns: netns.into(), name: name.into(), alias: alias.into() })
     })?;
     let vnis = read_rows(read, VNIS, |name, vni| {
-        let invalid = || format!("the network {name:?} has the invalid VNI {vni}");
-        Ok((name.to_owned(), Vni::new(vni).ok_or_else(invalid)?))
+        let invalid_error = || format!("the network {name:?} has the invalid VNI {vni}");
+        Ok((name.to_owned(), Vni::new(vni).ok_or_else(invalid_error)?))
     })?;
     let drains = read_rows(read, DRAINS, |(service, backend), since| {
         Ok(((service.to_owned(), BackendTarget::named(backend)), Duration::from_nanos(since)))
     })?;
-    let published = read_rows(read, PUBLISHED, |(service, protocol, target), port| {
+    let published = read_rows(read, PUBLISHED_PORTS, |(service, protocol, target), port| {
         Ok(((service.to_owned(), protocol, target), port))
     })?;
     let mut objects = Vec::new();
@@ -361,11 +362,11 @@ fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
         (SERVICES, Stored::Service),
     ] {
         objects.extend(read_rows(read, table, |name, body| {
-            let invalid = |error| format!("the object {name:?}: {error}");
-            serde_json::from_str(body).map(variant).map_err(invalid)
+            let invalid_error = |error| format!("the object {name:?}: {error}");
+            serde_json::from_str(body).map(variant).map_err(invalid_error)
         })?);
     }
-    Ok(State { leases, objects, sites, vnis, drains, published })
+    Ok(State { leases, objects, sites: devices, vnis, drains, published })
 }
 
 /// Reads a table and converts each row. A missing table counts as empty, because tables are created by their first write. An error from
@@ -420,7 +421,7 @@ fn apply(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> {
             since.map(nanoseconds),
         ),
         Edit::Publish(PublishedRecord { listening: (service, protocol, target), port }) => {
-            put_or_remove(write, PUBLISHED, (service.as_str(), *protocol, *target), *port)
+            put_or_remove(write, PUBLISHED_PORTS, (service.as_str(), *protocol, *target), *port)
         }
         Edit::Data(id, value) => {
             put_or_remove(write, DATA, (&*id.network, &*id.table, &*id.key), value.as_deref())

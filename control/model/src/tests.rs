@@ -40,9 +40,9 @@ fn explicit_addresses_are_claimed_before_automatic_allocation() {
     let Plan { next, changes, records, retired, .. } = plan(&Inventory::default(), BASE);
     assert_eq!(addresses(&next, "b"), ["10.0.9.2/24", "fd00:9::3/64"]);
     assert_eq!(addresses(&next, "a"), ["10.0.9.3/24", "fd00:9::2/64"]);
-    let a = &next.model().endpoints["a"];
-    assert_eq!((a.id, a.segment), (PortId(1), SegmentId(1)));
-    assert_eq!(a.mac.to_string(), "02:42:0a:00:09:03");
+    let endpoint_a = &next.model().endpoints["a"];
+    assert_eq!((endpoint_a.id, endpoint_a.segment), (PortId(1), SegmentId(1)));
+    assert_eq!(endpoint_a.mac.to_string(), "02:42:0a:00:09:03");
     assert_eq!(next.model().networks["lan"].gateway_mac.to_string(), "02:42:0a:00:09:01");
     assert_eq!((changes.len(), records.len()), (3, 4));
     assert_eq!(retired, Retired::default());
@@ -159,7 +159,7 @@ fn configuration_file_objects_override_stored_objects_of_the_same_name() {
 }
 
 /// A configuration with three networks on one parent: an untagged one, a VLAN, and a trunk that carries both and a third VLAN.
-const WITH_PARENT: &str = r#"
+const PARENT_CONFIG: &str = r#"
 [[network]]
 name = "house"
 driver = "bridge"
@@ -201,7 +201,7 @@ kind = "memory"
 
 #[test]
 fn networks_on_one_parent_device_share_a_segment_per_vlan() {
-    let next = inventory_of(WITH_PARENT);
+    let next = inventory_of(PARENT_CONFIG);
     let model = next.model();
     let (uplink, trunk_network) = (&model.uplinks["eth1"], &model.networks["all"]);
     let (untagged, lan10) = (&model.networks["house"], &model.networks["lan10"]);
@@ -251,9 +251,9 @@ fn explicit_io_backend_overrides_the_prefer_offload_setting() {
 
 #[test]
 fn uplink_is_updated_and_removed_with_its_networks() {
-    let inventory = inventory_of(WITH_PARENT);
+    let inventory = inventory_of(PARENT_CONFIG);
     let uplink = Arc::clone(&inventory.model().uplinks["eth1"]);
-    let fewer_vlans = WITH_PARENT.replace("trunk = [10, 20]", "trunk = [10]");
+    let fewer_vlans = PARENT_CONFIG.replace("trunk = [10, 20]", "trunk = [10]");
     let Plan { next, changes, retired, .. } = plan(&inventory, &fewer_vlans);
     assert!(matches!(
         &changes[..],
@@ -264,13 +264,13 @@ fn uplink_is_updated_and_removed_with_its_networks() {
     assert_eq!(next.model().endpoints["vm"].id, inventory.model().endpoints["vm"].id);
 
     // Renaming a VLAN network keeps its segment.
-    let renamed = WITH_PARENT.replace("\"lan10\"", "\"ten\"");
+    let renamed = PARENT_CONFIG.replace("\"lan10\"", "\"ten\"");
     let Plan { next, changes, retired, .. } = plan(&inventory, &renamed);
     assert_eq!(next.model().networks["ten"].id, inventory.model().networks["lan10"].id);
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 1));
     assert_eq!(change_kinds(&changes), "NetworkRemoved NetworkAdded EndpointChanged");
 
-    let other_vlan = WITH_PARENT.replace("vlan = 10", "vlan = 11");
+    let other_vlan = PARENT_CONFIG.replace("vlan = 10", "vlan = 11");
     let Plan { changes, retired, .. } = plan(&inventory, &other_vlan);
     let expected = "EndpointRemoved NetworkRemoved UplinkChanged NetworkAdded EndpointAdded";
     assert_eq!(change_kinds(&changes), expected);
@@ -280,25 +280,25 @@ fn uplink_is_updated_and_removed_with_its_networks() {
 
     let Plan { next, changes, retired, .. } = plan(&inventory, BASE);
     assert!(next.model().uplinks.is_empty());
-    let removals = changes.iter().filter(|change| change.is_removal()).count();
-    assert_eq!((removals, retired.segments.len(), retired.ports.len()), (5 + 2, 3, 7));
+    let removal_count = changes.iter().filter(|change| change.is_removal()).count();
+    assert_eq!((removal_count, retired.segments.len(), retired.ports.len()), (5 + 2, 3, 7));
     assert!(retired.ports.contains(&uplink.id));
 }
 
 #[test]
 fn merging_native_and_untagged_vlans_keeps_the_untagged_segment() {
-    let separate = WITH_PARENT.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
-    let inventory = inventory_of(&separate);
+    let split_config = PARENT_CONFIG.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
+    let inventory = inventory_of(&split_config);
     let untagged = inventory.model().networks["house"].id;
     let vlan1 = inventory.model().networks["lan10"].id;
     assert_ne!(untagged, vlan1);
-    let merged = WITH_PARENT.replace("vlan = 10", "vlan = 11");
-    let merge_plan = plan(&inventory, &merged);
+    let merged_config = PARENT_CONFIG.replace("vlan = 10", "vlan = 11");
+    let merge_plan = plan(&inventory, &merged_config);
     assert_eq!(merge_plan.next.model().networks["house"].id, untagged);
     assert_eq!(merge_plan.next.model().uplinks["eth1"].trunk.segment(1), untagged);
     assert_eq!(merge_plan.retired.segments, [vlan1]);
     // Separating VLAN 1 from the untagged network again gives it a new segment.
-    let after_split = plan(&merge_plan.next, &separate).next;
+    let after_split = plan(&merge_plan.next, &split_config).next;
     assert_eq!(after_split.model().networks["house"].id, untagged);
     assert_ne!(after_split.model().networks["lan10"].id, untagged);
 }
@@ -336,8 +336,8 @@ fn config_text() -> impl Strategy<Value = String> {
 
 /// The port IDs of all endpoints, uplinks and gateways.
 fn port_ids(model: &Model) -> HashSet<PortId> {
-    let hosts = model.networks.values().map(|network| network.host);
-    model.ports().map(|(id, _)| id).chain(hosts).collect()
+    let gateway_ports = model.networks.values().map(|network| network.host);
+    model.ports().map(|(id, _)| id).chain(gateway_ports).collect()
 }
 
 fn segments(model: &Model) -> HashSet<SegmentId> {
@@ -359,8 +359,8 @@ proptest! {
             let Ok(plan) = try_plan(&inventory, &config_text, now) else { continue };
             let model = plan.next.model();
             let ids = port_ids(model);
-            let owners = model.endpoints.len() + model.networks.len() + model.uplinks.len();
-            prop_assert_eq!(ids.len(), owners);
+            let owner_count = model.endpoints.len() + model.networks.len() + model.uplinks.len();
+            prop_assert_eq!(ids.len(), owner_count);
             prop_assert_eq!(segments(model).len(), model.networks.len());
             prop_assert!(segments(model).is_disjoint(&retired_segments));
             prop_assert!(ids.is_disjoint(&retired_ports));
@@ -414,8 +414,8 @@ fn new_endpoint_cannot_request_the_default_mac_of_an_existing_one() {
     let with_new_port = |mac| BASE.to_owned() + &port("lan", "c", &format!("mac = \"{mac}\""));
     let error = error(&inventory, &with_new_port(mac));
     assert!(matches!(error, PlanError::TakenMac { owner, .. } if owner == "a"));
-    let extended = plan(&inventory, &with_new_port(free_mac)).next;
+    let with_added_port = plan(&inventory, &with_new_port(free_mac)).next;
     // Existing endpoints keep their MAC addresses.
-    let next = plan(&extended, &with_new_port(free_mac)).next;
-    assert_eq!(next.model(), extended.model());
+    let next = plan(&with_added_port, &with_new_port(free_mac)).next;
+    assert_eq!(next.model(), with_added_port.model());
 }

@@ -58,7 +58,7 @@ impl Mappings {
 
 /// Parses a runtime's host address. Docker, containerd and Podman send an empty one when the user
 /// names none, which means all addresses of both IP versions.
-pub(crate) fn address(text: &str) -> Result<Option<IpAddr>, PortSyntaxError> {
+pub(crate) fn parse_host_ip(text: &str) -> Result<Option<IpAddr>, PortSyntaxError> {
     if text.is_empty() { Ok(None) } else { host_address(text).map(Some) }
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPor
 }
 
 /// Whether an endpoint's port mappings have no effect in its network, as with macvlan. Logs a warning then.
-pub(crate) fn is_ignored(network: Option<Network>, endpoint: &str) -> bool {
+pub(crate) fn warn_if_ignored(network: Option<Network>, endpoint: &str) -> bool {
     let lan_network = network.filter(|network| network.parent.is_some());
     lan_network.inspect(|Network { name: network, .. }| {
         tracing::warn!(endpoint, network, "ports are not published on a network with a parent: the LAN reaches the container's own address");
@@ -121,7 +121,7 @@ mod tests {
         for (protocol, host, port) in
             [("tcp", "::", 80), ("tcp", "0.0.0.0", 80), ("tcp", "", 81), ("udp", "", 82)]
         {
-            mappings.add(protocol, address(host).unwrap(), (port, port), 1);
+            mappings.add(protocol, parse_host_ip(host).unwrap(), (port, port), 1);
         }
         let expected = ["81:81/tcp", "0.0.0.0:80:80/tcp", "[::]:80:80/tcp", "82:82/udp"];
         assert_eq!(coalesced(mappings), expected);

@@ -86,14 +86,14 @@ pub enum Outcome {
 #[derive(Debug, Default)]
 pub struct Probes {
     paths: BTreeMap<(PortId, SegmentId), Progress>,
-    ticks: usize,
+    tick_count: usize,
 }
 
 #[derive(Debug)]
 struct Progress {
     path: Path,
     answer_count: usize,
-    sent_short: bool,
+    sent_short_probe: bool,
     outcome: Option<Outcome>,
 }
 
@@ -101,12 +101,12 @@ impl Path {
     /// The paths that can be probed. A peer accepts frames only in a network in which both hosts have
     /// endpoints, and passes probes to its control plane only if the network has a gateway.
     pub fn all(model: &Model) -> Vec<Self> {
-        Self::select(model, |_| true, |_| false)
+        Self::for_networks(model, |_| true, |_| false)
     }
 
     /// Like [`Path::all`], but only in the selected networks. If the peer is a cluster member, it has the same services as this host, so it
     /// can also be probed in a network that has a published port but no local endpoint.
-    pub fn select(
+    pub fn for_networks(
         model: &Model,
         is_selected: impl Fn(&Network) -> bool,
         is_member: impl Fn(&Peer) -> bool,
@@ -114,8 +114,8 @@ impl Path {
         let with_local_mac = |network: &Arc<Network>| {
             network.spec.subnets.iter().find(|subnet| subnet.gateway.is_some())?;
             let first_key = (network.id, MacAddr::default());
-            let first_resident = model.residents.from(&first_key).next();
-            let local_mac = first_resident
+            let first_endpoint = model.residents.from(&first_key).next();
+            let local_mac = first_endpoint
                 .and_then(|(&(segment, mac), _)| (segment == network.id).then_some(mac));
             is_selected(network).then(|| (network.id, (Arc::clone(network), local_mac)))
         };
@@ -180,22 +180,22 @@ impl Probes {
     pub fn new(paths: impl IntoIterator<Item = Path>) -> Self {
         let entry = |path: Path| {
             let key = (path.peer.id, path.network.id);
-            (key, Progress { path, answer_count: 0, sent_short: false, outcome: None })
+            (key, Progress { path, answer_count: 0, sent_short_probe: false, outcome: None })
         };
-        Self { paths: paths.into_iter().map(entry).collect(), ticks: 0 }
+        Self { paths: paths.into_iter().map(entry).collect(), tick_count: 0 }
     }
 
     /// Passes the Ethernet frames that are due to `send`, whose error ends the probing of that path.
     /// Returns whether the run continues, which it does for at most 300 ticks.
     pub fn tick(&mut self, mut send: impl FnMut(&Path, Vec<u8>) -> Result<(), Outcome>) -> bool {
-        let (round, slot) = (self.ticks / TICKS_PER_ROUND, self.ticks % TICKS_PER_ROUND);
-        self.ticks += 1;
+        let (round, slot) = (self.tick_count / TICKS_PER_ROUND, self.tick_count % TICKS_PER_ROUND);
+        self.tick_count += 1;
         let paths = self.paths.values_mut().skip(slot).step_by(TICKS_PER_ROUND);
         for progress in paths.filter(|progress| progress.outcome.is_none() && round < 2 * ROUNDS) {
             let mut frames = progress.frames(round).into_iter();
             progress.outcome = frames.try_for_each(|frame| send(&progress.path, frame)).err();
         }
-        self.ticks < (2 * ROUNDS + 1) * TICKS_PER_ROUND
+        self.tick_count < (2 * ROUNDS + 1) * TICKS_PER_ROUND
             && self.paths.values().any(|progress| progress.outcome.is_none())
     }
 
@@ -204,7 +204,7 @@ impl Probes {
         let Some(progress) = self.paths.get_mut(&(peer, segment)) else { return };
         if progress.path.remotes.iter().any(|remote| remote.mac == endpoint) {
             progress.answer_count += 1;
-            if progress.sent_short {
+            if progress.sent_short_probe {
                 progress.outcome.get_or_insert(Outcome::ShortOnly);
             } else if progress.answer_count >= FULL_SIZE_ANSWERS {
                 progress.outcome.get_or_insert(Outcome::FullSize);
@@ -244,7 +244,7 @@ impl Progress {
             hello.resize(ethernet::HEADER_LEN + usize::from(path.network.spec.mtu.bytes()), 0);
             return vec![hello];
         }
-        self.sent_short = true;
+        self.sent_short_probe = true;
         let arp = path.arp_probe(remote).filter(|_| !path.is_peer_known_to_run_heddle());
         [hello].into_iter().chain(arp).collect()
     }
@@ -256,7 +256,7 @@ mod tests {
 
     use super::*;
 
-    const LOCAL: &str = "[[port]]\nnetwork = \"far\"\nname = \"a\"\nkind = \"memory\"\n";
+    const LOCAL_PORT_TOML: &str = "[[port]]\nnetwork = \"far\"\nname = \"a\"\nkind = \"memory\"\n";
 
     fn paths(peers: u16, port_table: &str) -> Vec<Path> {
         let mut text = format!(
@@ -274,10 +274,10 @@ mod tests {
 
     /// Runs probes against peers that answer the probe frames for which `passes` is true.
     fn run(peers: u16, received: u64, mut passes: impl FnMut(&[u8]) -> bool) -> Vec<Outcome> {
-        let mut probes = Probes::new(paths(peers, LOCAL));
+        let mut probes = Probes::new(paths(peers, LOCAL_PORT_TOML));
         for _ in 0..300 {
             let mut answers = Vec::new();
-            let continues = probes.tick(|path, frame| {
+            let is_running = probes.tick(|path, frame| {
                 if let Some(Greeting::Hello { to }) = Greeting::of(&frame) {
                     answers.extend(passes(&frame).then_some((path.peer.id, path.network.id, to)));
                 }
@@ -285,7 +285,7 @@ mod tests {
             });
             assert!(answers.len() <= usize::from(peers).div_ceil(TICKS_PER_ROUND), "a burst");
             answers.into_iter().for_each(|(peer, segment, to)| probes.answered(peer, segment, to));
-            if !continues {
+            if !is_running {
                 return probes.results(|_| received).iter().map(|path| path.outcome).collect();
             }
         }

@@ -21,14 +21,14 @@ use super::show::Show;
 #[command(name = "heddle", version, max_term_width = 100)]
 pub(super) struct Arguments {
     /// API socket of the daemon (`api` in its configuration file).
-    #[arg(long, global = true, value_name = "PATH", default_value = API)]
+    #[arg(long, global = true, value_name = "PATH", default_value = API_SOCKET)]
     pub(super) api: PathBuf,
     #[command(subcommand)]
     pub(super) command: Command,
 }
 
-pub(super) const API: &str = "/run/heddle/heddle.sock";
-pub(super) const CONFIG: &str = "/etc/heddle/heddle.toml";
+pub(super) const API_SOCKET: &str = "/run/heddle/heddle.sock";
+pub(super) const CONFIG_PATH: &str = "/etc/heddle/heddle.toml";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -58,7 +58,7 @@ pub(super) enum Command {
     /// Each error is reported with its line, the value found and the value expected.
     Check {
         /// The configuration file.
-        #[arg(long, value_name = "FILE", default_value = CONFIG)]
+        #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
         config: PathBuf,
     },
     /// Check this host: kernel features, devices, firewall, ports, subnets, resolvers and the paths
@@ -245,7 +245,7 @@ pub(super) struct Lab {
 #[derive(Debug, Args)]
 pub(super) struct Replay {
     /// The configuration file that defines the ports.
-    #[arg(long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
     pub(super) config: PathBuf,
     /// A port and the capture (pcap or pcapng) to feed into it; repeatable. Frames with equal
     /// timestamps are processed in argument order.

@@ -20,14 +20,14 @@ use super::args::Capture;
 use super::output::stdout_error;
 use super::{Failure, print};
 
-const STDOUT: &str = "-";
+const STDOUT_PATH: &str = "-";
 const SUMMARY_SNAPLEN: u32 = 128;
 /// Upper bound on a frame's original length, which comes from untrusted input.
 const MAX_FRAME_LEN: u32 = 1 << 18;
 
 /// Captures until the frame count is reached, or until Ctrl-C.
 pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
-    if arguments.write.as_deref() == Some(Path::new(STDOUT)) && io::stdout().is_terminal() {
+    if arguments.write.as_deref() == Some(Path::new(STDOUT_PATH)) && io::stdout().is_terminal() {
         let advice = "refusing to write pcapng to a terminal: pipe it to a program, name a file \
                       with -w, or omit -w to print one line per frame";
         return Err(Failure::wrong(advice));
@@ -87,7 +87,7 @@ struct Sink<'a> {
 
 impl Sink<'_> {
     fn write(&mut self, block: &[u8]) -> Result<(), Failure> {
-        if self.path == Path::new(STDOUT) {
+        if self.path == Path::new(STDOUT_PATH) {
             return io::stdout().write_all(block).map_err(|error| stdout_error(&error));
         }
         let file = self.file.take().map_or_else(|| File::create(self.path), Ok);
@@ -99,23 +99,23 @@ impl Sink<'_> {
 /// Splits the stream into pcapng blocks, so that a file never ends inside one.
 #[derive(Default)]
 struct BlockSplitter {
-    bytes: Vec<u8>,
+    buffer: Vec<u8>,
     /// The offset of the next block in `bytes`.
     next: usize,
 }
 
 impl BlockSplitter {
     fn add(&mut self, chunk: &[u8]) {
-        self.bytes.drain(..self.next);
+        self.buffer.drain(..self.next);
         self.next = 0;
-        self.bytes.extend_from_slice(chunk);
+        self.buffer.extend_from_slice(chunk);
     }
 
     /// The next pcapng block, if it is complete. Bytes 4 to 7 of a block hold its length, which heddle writes in little-endian order.
     fn next(&mut self) -> Option<&[u8]> {
-        let unread = self.bytes.get(self.next..)?;
-        let length = u32::from_le_bytes(*unread.get(4..)?.first_chunk()?);
-        let block = unread.get(..usize::try_from(length).ok()?.max(12))?;
+        let unread_bytes = self.buffer.get(self.next..)?;
+        let length = u32::from_le_bytes(*unread_bytes.get(4..)?.first_chunk()?);
+        let block = unread_bytes.get(..usize::try_from(length).ok()?.max(12))?;
         self.next += block.len();
         Some(block)
     }
@@ -125,7 +125,7 @@ impl BlockSplitter {
 #[derive(Default)]
 struct BlockReader {
     parser: Option<PcapNgParser>,
-    frames: u64,
+    frame_count: u64,
     missed: u64,
     comments: Vec<String>,
     /// Whether the statistics block, which ends a capture, has arrived.
@@ -137,7 +137,7 @@ const ENHANCED_PACKET_BLOCK: [u8; 4] = 6_u32.to_le_bytes();
 impl BlockReader {
     fn read(&mut self, block: &[u8], prints_frames: bool) -> Result<(), Failure> {
         let is_frame = block.starts_with(&ENHANCED_PACKET_BLOCK);
-        self.frames += u64::from(is_frame);
+        self.frame_count += u64::from(is_frame);
         if is_frame && !prints_frames {
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl BlockReader {
     }
 
     fn summary(&self) -> String {
-        let mut lines = vec![match (self.frames, self.missed) {
+        let mut lines = vec![match (self.frame_count, self.missed) {
             (frames, 0) => format!("{frames} frames"),
             (frames, missed) => format!(
                 "{frames} frames, {missed} missed: use a filter, a smaller --snaplen or a larger \

@@ -84,10 +84,10 @@ mod tests {
             (Schema::Api, "api", "openapi.json"),
             (Schema::Doctor, "doctor", "doctor.schema.json"),
         ] {
-            let checked_in = std::fs::read_to_string(format!("{directory}/{file}")).unwrap();
-            let generated = format!("{:#}", of.document());
+            let stored_schema = std::fs::read_to_string(format!("{directory}/{file}")).unwrap();
+            let fresh_schema = format!("{:#}", of.document());
             let command = format!("cargo run -- schema {argument} > control/contracts/{file}");
-            assert!(generated.trim_end() == checked_in.trim_end(), "run `{command}`");
+            assert!(fresh_schema.trim_end() == stored_schema.trim_end(), "run `{command}`");
         }
     }
 

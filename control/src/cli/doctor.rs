@@ -12,7 +12,7 @@ use hyper::Method;
 use protocols::path_probe::{self, PathResult};
 use serde_json::json;
 
-use super::args::{CONFIG, Doctor};
+use super::args::{CONFIG_PATH, Doctor};
 use super::{Failure, print, print_json};
 
 pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
@@ -41,7 +41,7 @@ fn gather_input(
         Ok(input) => return Ok(input),
         Err(error) => error,
     };
-    let path = file.unwrap_or(Path::new(CONFIG));
+    let path = file.unwrap_or(Path::new(CONFIG_PATH));
     let file_check = Check::new("config", path.display());
     let (config, file_check, is_assumed) = match std::fs::File::open(path) {
         Err(error) if file.is_none() => {

@@ -192,23 +192,23 @@ pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
         return run_pktgen(arguments, amount);
     }
     let source = match &arguments.replay {
-        Some(path) => Source::Replay(replay(path, arguments.speed)?),
+        Some(path) => Source::Replay(open_replay(path, arguments.speed)?),
         None => Source::Stream(Box::new(stream.stream(devices)?)),
     };
     let rate = rate.and_then(|rate| rate.packets_per_second(source.mean_len()));
     let plan = Plan { rate, burst: *burst, amount };
-    let run = devices.with_bench(source, |bench| {
+    let run_result = devices.with_bench(source, |bench| {
         if devices.from.is_some() || devices.engine == EngineName::Memory {
             bench.set_drain_timeout(DRAIN_TIMEOUT);
         }
         bench.run(&plan, &cancel)
     })?;
     let mut document = Document::new(std::env::args().skip(1));
-    (document.figures, document.seconds) = (run.figures(), run.seconds);
-    output.show(&document, &run)
+    (document.figures, document.seconds) = (run_result.figures(), run_result.seconds);
+    output.show(&document, &run_result)
 }
 
-fn replay(path: &Path, speed: f64) -> Result<Replay, Failure> {
+fn open_replay(path: &Path, speed: f64) -> Result<Replay, Failure> {
     let bad_file = |error: String| Failure::wrong(format!("{}: {error}", path.display()));
     let file = File::open(path).map_err(|error| bad_file(error.to_string()))?;
     Replay::read(BufReader::new(file), speed).map_err(|error| bad_file(error.to_string()))
@@ -236,8 +236,8 @@ impl DeviceArgs {
         work: impl FnOnce(&mut Bench) -> T,
     ) -> Result<T, Failure> {
         let [core, worker_core] = measure::pair(self.core()?).map_err(Failure::of)?;
-        let pins = format!("generator-{}", std::process::id());
-        let pins = Pins::open(MOUNT_POINT, &pins).map_err(Failure::of)?;
+        let pin_name = format!("generator-{}", std::process::id());
+        let pins = Pins::open(MOUNT_POINT, &pin_name).map_err(Failure::of)?;
         let mut bench = match &self.to {
             Some(device) if self.engine != EngineName::Memory => {
                 let is_xdp = self.engine != EngineName::AfPacket;
@@ -353,10 +353,10 @@ fn parse_vni(text: &str) -> Result<Vni, &'static str> {
 }
 
 fn parse_rate(text: &str) -> Result<Rate, &'static str> {
-    let frames =
+    let packet_rate =
         text.parse().map(|rate: PacketRate| Rate::Packets(rate.packets_per_second() as f64));
-    let bits = |_| text.parse().map(|rate: BitRate| Rate::Bits(rate.bits_per_second() as f64));
-    frames.or_else(bits).map_err(|_| "expected a rate such as 100kpps or 1Gbps")
+    let bit_rate = |_| text.parse().map(|rate: BitRate| Rate::Bits(rate.bits_per_second() as f64));
+    packet_rate.or_else(bit_rate).map_err(|_| "expected a rate such as 100kpps or 1Gbps")
 }
 
 type Sizes = Vec<(u16, f64)>;

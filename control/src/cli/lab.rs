@@ -16,9 +16,9 @@ pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
     let Lab { scenario, plain_underlay, keep, quick, json } = arguments;
     let options = Options { scenario, heddle, plain_underlay, keep };
     let mut print_result = Ok(());
-    let show =
+    let print_report =
         |report: &Report| print_result = if json { print_json(report) } else { print(report) };
-    let report = match lab::run_with(&options, quick, &cancel, show) {
+    let report = match lab::run_with(&options, quick, &cancel, print_report) {
         Err(Error::NeedsRoot) => return Err(exec_with_sudo(&options.heddle)),
         result => result?,
     };
@@ -49,12 +49,12 @@ pub(super) fn cancel_on_signals() -> Result<Cancel, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(signal_error)?;
     let cancel = Cancel::new();
-    let flag = cancel.clone();
+    let cancel_flag = cancel.clone();
     let listen = move || {
         runtime.block_on(async {
             if let Ok(mut signals) = Signals::listen() {
                 signals.next().await;
-                flag.cancel();
+                cancel_flag.cancel();
             }
         });
     };

@@ -50,7 +50,7 @@ pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
     // A CNI runtime runs heddle without arguments. That case skips clap, whose setup would delay each pod by 5 ms.
     let is_cni = env::args_os().len() == 1 && env::var_os(cni::COMMAND).is_some();
     let arguments = if is_cni {
-        Arguments { api: args::API.into(), command: Command::Cni }
+        Arguments { api: args::API_SOCKET.into(), command: Command::Cni }
     } else {
         parse_arguments(commit)
     };
@@ -104,8 +104,8 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Network(command) => objects::run(&connect()?, command),
         Command::Endpoint(command) => objects::run(&connect()?, command),
         Command::Peer(command) => objects::run(&connect()?, command),
-        Command::Remote(command) => objects::remote(&connect()?, command),
-        Command::Service(command) => objects::service(&connect()?, command),
+        Command::Remote(command) => objects::run_remote(&connect()?, command),
+        Command::Service(command) => objects::run_service(&connect()?, command),
         Command::Cluster(command) => cluster::run(&connect()?, command),
         Command::DockerPlugin { managed: Some(directory), state, .. } => {
             Ok(docker::managed::write(&directory, &arguments.api, &state.join("swarm"))?)

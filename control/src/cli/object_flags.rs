@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 /// The command-line flags of one kind of object.
 pub(super) trait Keys: Args {
     /// The API path of these objects, below `/v1/`.
-    const PATH: &'static str;
+    const API_PATH: &'static str;
     /// The `heddle show` topic that lists these objects.
     const LIST: Topic;
     /// A request key that the API requires, and the value that the command line sends if the user gives none.
@@ -190,7 +190,7 @@ pub(super) struct RemoteKeys {
 }
 
 /// The flags that were given, under their serialised names.
-fn keys_of(flags: &impl Serialize) -> Map<String, Value> {
+fn flags_to_json(flags: &impl Serialize) -> Map<String, Value> {
     let Value::Object(mut keys) = json!(flags) else { return Map::new() };
     keys.retain(|_, value| ![json!(null), json!([]), json!({})].contains(value));
     keys
@@ -202,53 +202,53 @@ fn parse_reservation(text: &str) -> Result<(String, String), String> {
 }
 
 impl Keys for NetworkKeys {
-    const PATH: &'static str = "networks";
+    const API_PATH: &'static str = "networks";
     const LIST: Topic = Topic::Networks;
     const DEFAULT_KEY: Option<(&'static str, &'static str)> = Some(("driver", "bridge"));
 
     fn json(&self) -> Map<String, Value> {
         let mut keys = json!(self);
         keys["reserved"] = self.reserved.iter().cloned().collect();
-        keys_of(&keys)
+        flags_to_json(&keys)
     }
 }
 
 impl Keys for EndpointKeys {
-    const PATH: &'static str = "endpoints";
+    const API_PATH: &'static str = "endpoints";
     const LIST: Topic = Topic::Ports;
     const DEFAULT_KEY: Option<(&'static str, &'static str)> = Some(("kind", "tap"));
 
     fn json(&self) -> Map<String, Value> {
-        let mut keys = keys_of(self);
+        let mut keys = flags_to_json(self);
         let limits = ["storm", "rate", "burst"].map(|key| keys.remove_entry(key));
         keys.insert("limits".to_owned(), limits.into_iter().flatten().collect());
         if let Some(Ok(number)) = self.dscp.as_deref().map(str::parse::<u8>) {
             keys.insert("dscp".to_owned(), number.into());
         }
-        keys_of(&keys)
+        flags_to_json(&keys)
     }
 }
 
 impl Keys for PeerKeys {
-    const PATH: &'static str = "peers";
+    const API_PATH: &'static str = "peers";
     const LIST: Topic = Topic::Peers;
 
     fn json(&self) -> Map<String, Value> {
-        keys_of(self)
+        flags_to_json(self)
     }
 }
 
 impl Keys for RemoteKeys {
-    const PATH: &'static str = "remotes";
+    const API_PATH: &'static str = "remotes";
     const LIST: Topic = Topic::Neighbors;
 
     fn json(&self) -> Map<String, Value> {
-        keys_of(self)
+        flags_to_json(self)
     }
 }
 
 impl Keys for ServiceKeys {
-    const PATH: &'static str = "services";
+    const API_PATH: &'static str = "services";
     const LIST: Topic = Topic::Services;
 
     fn json(&self) -> Map<String, Value> {

@@ -95,7 +95,7 @@ pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Fa
             if let Some((key, default)) = K::DEFAULT_KEY {
                 body.entry(key).or_insert_with(|| default.into());
             }
-            submit(client, Method::POST, &format!("/v1/{}", K::PATH), &name, body.into())
+            submit(client, Method::POST, &format!("/v1/{}", K::API_PATH), &name, body.into())
         }
         Object::Update { name, unset, keys } => {
             let mut body = keys.json();
@@ -113,7 +113,7 @@ pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Fa
     }
 }
 
-pub(super) fn remote(client: &Client, command: Remotes) -> Result<(), Failure> {
+pub(super) fn run_remote(client: &Client, command: Remotes) -> Result<(), Failure> {
     match command {
         Remotes::Object(command) => run(client, command),
         Remotes::Move { name, peer } => {
@@ -122,7 +122,7 @@ pub(super) fn remote(client: &Client, command: Remotes) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn service(client: &Client, command: Services) -> Result<(), Failure> {
+pub(super) fn run_service(client: &Client, command: Services) -> Result<(), Failure> {
     let (name, backend, state) = match command {
         Services::Object(mut command) => {
             // A new service has no backends, so `--backend-add` equals `--backend`.
@@ -139,7 +139,7 @@ pub(super) fn service(client: &Client, command: Services) -> Result<(), Failure>
 }
 
 fn path<K: Keys>(name: &str) -> String {
-    format!("/v1/{}/{name}", K::PATH)
+    format!("/v1/{}/{name}", K::API_PATH)
 }
 
 fn update<K: Keys>(client: &Client, name: &str, patch: Value) -> Result<(), Failure> {

@@ -121,9 +121,9 @@ pub(super) struct Deadlines {
 }
 
 fn parse_table_name(name: &str) -> Result<String, String> {
-    let exists = compare::tables().any(|table| table == name);
+    let is_known_table = compare::tables().any(|table| table == name);
     let names = || compare::tables().collect::<Vec<_>>().join(", ");
-    if exists { Ok(name.to_owned()) } else { Err(format!("expected one of {}", names())) }
+    if is_known_table { Ok(name.to_owned()) } else { Err(format!("expected one of {}", names())) }
 }
 
 fn parse_row_filter(text: &str) -> Result<String, String> {
@@ -206,7 +206,7 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
     if let Some(workload) = &arguments.under_callgrind {
         return Ok(pipeline::under_callgrind(workload)?);
     }
-    let (output, options) = arguments.split();
+    let (output, options) = arguments.into_options();
     let report = pipeline::run(&options)?;
     output.show(&report.document(std::env::args().skip(1)), &report)?;
     if report.passed() { Ok(()) } else { Err(Failure::failed(report.failures().join("\n"))) }
@@ -303,7 +303,7 @@ impl Output {
 }
 
 impl Pipeline {
-    fn split(self) -> (Output, Options) {
+    fn into_options(self) -> (Output, Options) {
         let defaults = Options::default();
         let Self { bless, instructions, output, .. } = self;
         let options = Options {

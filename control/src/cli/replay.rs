@@ -9,9 +9,9 @@ use super::{Failure, print};
 
 pub(super) fn run(arguments: Replay) -> Result<(), Failure> {
     let Replay { config, input: inputs, out, json } = arguments;
-    let mut lines = BufWriter::new(std::io::stdout().lock());
-    let summary = replay::run(&Options { config, inputs, out, json }, &mut lines)?;
-    drop(lines);
+    let mut stdout = BufWriter::new(std::io::stdout().lock());
+    let summary = replay::run(&Options { config, inputs, out, json }, &mut stdout)?;
+    drop(stdout);
     if json { Ok(()) } else { print(summary) }
 }
 

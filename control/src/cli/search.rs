@@ -50,7 +50,7 @@ pub(super) struct SearchArgs {
 
 pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     let cancel = cancel_on_signals()?;
-    let search = arguments.search();
+    let search = arguments.search_config();
     let mut document = Document::new(std::env::args().skip(1));
     let source = Source::Stream(Box::new(arguments.stream.stream(&arguments.devices)?));
     let (result, conditions) = arguments.devices.with_bench(source, |bench| {
@@ -93,7 +93,7 @@ fn figures(loss_ratio: f64, result: Option<Throughput>) -> Vec<Figure> {
 }
 
 impl SearchArgs {
-    fn search(&self) -> Search {
+    fn search_config(&self) -> Search {
         let defaults = Goal::no_drop();
         let final_trial = self.trial.map_or(defaults.final_trial, Interval::duration);
         let goal = |loss_ratio: &f64| Goal {
@@ -104,9 +104,9 @@ impl SearchArgs {
             duration_sum: self.sum.map_or(final_trial * 21, Interval::duration),
             ..defaults
         };
-        let losses = if self.loss.is_empty() { &[0.0, 0.005][..] } else { &self.loss };
+        let loss_ratios = if self.loss.is_empty() { &[0.0, 0.005][..] } else { &self.loss };
         Search {
-            goals: losses.iter().map(goal).collect(),
+            goals: loss_ratios.iter().map(goal).collect(),
             min_load: self.from_rate.packets_per_second() as f64,
             max_load: self.to_rate.packets_per_second() as f64,
             budget: self.budget.map_or(Duration::from_secs(600), Interval::duration),

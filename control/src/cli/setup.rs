@@ -14,7 +14,7 @@ use netdev::netlink::Netlink;
 use plugins::docker::NodeSetup;
 use tokio::time::timeout;
 
-use super::args::CONFIG;
+use super::args::CONFIG_PATH;
 use super::setup_pods::PodNetwork;
 use super::{Failure, print};
 
@@ -34,22 +34,22 @@ const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Returns the configuration file for `heddle run` without `--config`. If the host has none, a default file is
 /// generated once, so that its network keeps its subnet. An `[underlay]` table is added later if the file lacks one.
 pub(super) fn default_file() -> Result<PathBuf, Failure> {
-    if fs::symlink_metadata(CONFIG).is_ok() {
-        return Ok(CONFIG.into());
+    if fs::symlink_metadata(CONFIG_PATH).is_ok() {
+        return Ok(CONFIG_PATH.into());
     }
-    let state = Host::default().state;
-    let path = state.join(GENERATED_FILE);
+    let state_dir = Host::default().state;
+    let path = state_dir.join(GENERATED_FILE);
     let text = match path.exists().then(|| Config::load(&path)).transpose()? {
         Some(Config { underlay: Some(_), .. }) => None,
         Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + &underlay_table()?),
         None => Some(generate_config(&[])?),
     };
     if let Some(text) = text {
-        let result =
-            fs::create_dir_all(&state).and_then(|()| write_private(&state, GENERATED_FILE, &text));
+        let result = fs::create_dir_all(&state_dir)
+            .and_then(|()| write_private(&state_dir, GENERATED_FILE, &text));
         result.map_err(file_error(&path))?;
     }
-    tracing::info!("there is no {CONFIG}; using {}", path.display());
+    tracing::info!("there is no {CONFIG_PATH}; using {}", path.display());
     Ok(path)
 }
 
@@ -75,7 +75,7 @@ pub(super) fn run(pods: &PodNetwork) -> Result<(), Failure> {
 
 /// Writes the default configuration if the file is missing or empty, and adds the pod network to a file that `heddle setup` wrote.
 fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
-    let path = Path::new(CONFIG);
+    let path = Path::new(CONFIG_PATH);
     let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
     let text = if existing == Config::default() {
         let generated_file = fs::read_to_string(Host::default().state.join(GENERATED_FILE));
@@ -85,19 +85,20 @@ fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
         let has_pods = table.is_empty() && !pods.subnets.is_empty();
         if !existing.host.swarm_setup && !has_pods {
             let text = if table.is_empty() { generate_config(&[])? } else { table };
-            let message =
-                format!("{CONFIG} has settings of its own; add what it lacks of these:\n\n{text}");
+            let message = format!(
+                "{CONFIG_PATH} has settings of its own; add what it lacks of these:\n\n{text}"
+            );
             return Err(Failure::failed(message));
         } else if table.is_empty() {
             return Ok(existing);
         }
         fs::read_to_string(path).map_err(file_error(path))?
     };
-    let text = format!("{text}{}", pods.missing_table(&Config::parse(&text, CONFIG)?)?);
-    let config = Config::parse(&text, CONFIG)?;
+    let text = format!("{text}{}", pods.missing_table(&Config::parse(&text, CONFIG_PATH)?)?);
+    let config = Config::parse(&text, CONFIG_PATH)?;
     path.parent().map_or(Ok(()), fs::create_dir_all).map_err(file_error(path))?;
     fs::write(path, &text).map_err(file_error(path))?;
-    print(format!("wrote {CONFIG}; {OPEN_PORTS_ADVICE}"))?;
+    print(format!("wrote {CONFIG_PATH}; {OPEN_PORTS_ADVICE}"))?;
     Ok(config)
 }
 

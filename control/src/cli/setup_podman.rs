@@ -17,7 +17,7 @@ const MIN_VERSION: (u32, u32) = (4, 8);
 /// Writes Podman's drop-in file and links the plug-in, if Podman is installed.
 pub(super) fn run() -> Result<(), Failure> {
     let Ok(output) = Command::new("podman").arg("--version").output() else { return Ok(()) };
-    if version(&String::from_utf8_lossy(&output.stdout)) < Some(MIN_VERSION) {
+    if parse_version(&String::from_utf8_lossy(&output.stdout)) < Some(MIN_VERSION) {
         let (major, minor) = MIN_VERSION;
         return print(format!("Podman is not configured: heddle needs {major}.{minor} or later"));
     }
@@ -44,7 +44,7 @@ pub(super) fn run() -> Result<(), Failure> {
 }
 
 /// The major and minor version in a text such as `podman version 5.4.2`.
-fn version(text: &str) -> Option<(u32, u32)> {
+fn parse_version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.split_whitespace().last()?.split('.');
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }

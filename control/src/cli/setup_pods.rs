@@ -8,12 +8,12 @@ use config::Config;
 use ipnet::IpNet;
 use serde_json::json;
 
-use super::args::CONFIG;
+use super::args::CONFIG_PATH;
 use super::{Failure, print};
 use crate::run::cni;
 
-const NETWORK: &str = "pods";
-const PLUGIN: &str = "/opt/cni/bin/heddle";
+const POD_NETWORK: &str = "pods";
+const PLUGIN_PATH: &str = "/opt/cni/bin/heddle";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PodNetwork {
@@ -34,21 +34,22 @@ impl PodNetwork {
         }
         for network in &config.networks {
             let (name, prefixes) = (&network.name, network.subnets.iter().map(|net| net.prefix));
-            if name == NETWORK {
+            if name == POD_NETWORK {
                 let is_same = network.overlay.is_some()
                     && network.is_encrypted() == self.encrypted
                     && prefixes.eq(self.subnets.iter().copied());
-                let message = format!("{CONFIG} has a network `{NETWORK}` with other settings");
+                let message =
+                    format!("{CONFIG_PATH} has a network `{POD_NETWORK}` with other settings");
                 return if is_same { Ok(String::new()) } else { Err(Failure::wrong(message)) };
             }
             if let Some(prefix) = prefixes.into_iter().find(|prefix| self.overlaps(prefix)) {
                 let message =
-                    format!("the pod range overlaps {prefix} of network `{name}` in {CONFIG}");
+                    format!("the pod range overlaps {prefix} of network `{name}` in {CONFIG_PATH}");
                 return Err(Failure::wrong(message));
             }
         }
         Ok(format!(
-            "\n[[network]]\nname      = \"{NETWORK}\"\ndriver    = \"overlay\"\nsubnets   = {}\n\
+            "\n[[network]]\nname      = \"{POD_NETWORK}\"\ndriver    = \"overlay\"\nsubnets   = {}\n\
              encrypted = {}\n",
             json!(self.subnets),
             self.encrypted
@@ -64,30 +65,30 @@ impl PodNetwork {
         if self.subnets.is_empty() {
             return Ok(());
         }
-        let plugin = Path::new(PLUGIN);
+        let plugin = Path::new(PLUGIN_PATH);
         link_binary(plugin).map_err(|error| Failure::of_file(plugin, error))?;
-        let source = cni::source_path(Path::new(CONFIG));
+        let source = cni::source_path(Path::new(CONFIG_PATH));
         if !source.exists() {
             // containerd 1.6 supports no CNI version after 1.0.0. Host ports use `portmap`, as with flannel:
             // its rules work with kube-proxy's.
-            let list = json!({
+            let conflist = json!({
                 "cniVersion": "1.0.0",
-                "name": NETWORK,
+                "name": POD_NETWORK,
                 "plugins": [
                     { "type": "heddle", "driver": "overlay", "capabilities": { "bandwidth": true } },
                     { "type": "portmap", "capabilities": { "portMappings": true } },
                 ],
             });
-            let result = fs::write(&source, format!("{list:#}\n"));
+            let result = fs::write(&source, format!("{conflist:#}\n"));
             result.map_err(|error| Failure::of_file(&source, error))?;
         }
         print(format!(
-            "installed {PLUGIN}; the node serves pods after `heddle cluster init` or `join`"
+            "installed {PLUGIN_PATH}; the node serves pods after `heddle cluster init` or `join`"
         ))?;
-        for file in fs::read_dir(cni::DIRECTORY).into_iter().flatten().flatten() {
+        for file in fs::read_dir(cni::CONFIG_DIRECTORY).into_iter().flatten().flatten() {
             let path = file.path();
             let has_extension = |name| path.extension().is_some_and(|found| found == name);
-            if file.file_name().as_os_str() < cni::FILE
+            if file.file_name().as_os_str() < cni::CONFLIST_NAME
                 && ["conf", "conflist", "json"].into_iter().any(has_extension)
             {
                 print(format!("remove {}, or the runtime keeps using it", path.display()))?;

@@ -70,8 +70,8 @@ const MIN_WATCH_INTERVAL: Interval = Interval::from_millis(100);
 pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
     let topic = arguments.topic;
     let limit = arguments.limit.map(|limit| format!("limit={limit}"));
-    let names = (!arguments.json).then(|| "names=containers".to_owned());
-    let query = Vec::from_iter(limit.into_iter().chain(names)).join("&");
+    let names_param = (!arguments.json).then(|| "names=containers".to_owned());
+    let query = Vec::from_iter(limit.into_iter().chain(names_param)).join("&");
     let path = format!("/v1/{}?{query}", topic.name());
     match (arguments.watch, arguments.json) {
         (None, json) => print_topic(topic, client.fetch(&path)?, json),
@@ -92,15 +92,15 @@ pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
 /// Refreshes a topic: in place on a terminal, and otherwise by appending.
 fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Result<(), Failure> {
     let is_terminal = std::io::stdout().is_terminal();
-    let mut previous: Option<(Instant, Table)> = None;
+    let mut last_sample: Option<(Instant, Table)> = None;
     loop {
         let (now, output) = (Instant::now(), render(topic, client.fetch(path)?)?);
         let text = match output {
             Shown::Text(text) => text,
             Shown::Counts(table) => {
                 let text =
-                    table.with_rates(previous.as_ref().map(|(time, old)| (now - *time, old)));
-                previous = Some((now, table));
+                    table.with_rates(last_sample.as_ref().map(|(time, old)| (now - *time, old)));
+                last_sample = Some((now, table));
                 text.to_string()
             }
         };

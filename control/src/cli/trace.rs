@@ -8,20 +8,20 @@ use super::args::Trace;
 use super::{Failure, print};
 
 pub(super) fn run(client: &Client, arguments: &Trace) -> Result<(), Failure> {
-    let mut path = path(&arguments.filter.join(" "));
+    let mut path = trace_path(&arguments.filter.join(" "));
     path.extend(arguments.count.map(|count| format!("&count={count}")));
     client.lines(&path, |line| {
-        let text = if arguments.json { None } else { text(line) };
+        let text = if arguments.json { None } else { trace_text(line) };
         print(text.as_deref().unwrap_or(line))
     })
 }
 
 /// The API request path for tracing the packets that match `filter`.
-pub(super) fn path(filter: &str) -> String {
+pub(super) fn trace_path(filter: &str) -> String {
     format!("/v1/trace?filter={}", query::encode(filter))
 }
 
 /// Extracts the human-readable packet trace from one JSON line of the API's stream.
-pub(super) fn text(line: &str) -> Option<String> {
+pub(super) fn trace_text(line: &str) -> Option<String> {
     Some(serde_json::from_str::<Value>(line).ok()?["text"].as_str()?.to_owned())
 }

@@ -21,7 +21,7 @@ pub(super) struct ApiServer {
     task: JoinHandle<Socket>,
     /// A duplicate of the listening socket, for a hot restart.
     pub(super) socket: OwnedFd,
-    pub(super) upgrades: UnboundedReceiver<UpgradeRequest>,
+    pub(super) upgrade_requests: UnboundedReceiver<UpgradeRequest>,
 }
 
 impl ApiServer {
@@ -35,10 +35,10 @@ impl ApiServer {
         let socket =
             listener.copy().map_err(|e| RunError::System("duplicating the API socket", e))?;
         let (daemon, stop) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
-        let (requests, upgrades) = unbounded_channel();
+        let (requests, upgrade_requests) = unbounded_channel();
         let api = Api::new(Rc::clone(&daemon)).with_upgrades(requests);
         let task = spawn_local(api.serve(listener, Rc::clone(&stop)));
-        Ok(Self { daemon, stop, task, socket, upgrades })
+        Ok(Self { daemon, stop, task, socket, upgrade_requests })
     }
 
     pub(super) async fn close(self, mode: ShutdownMode) -> Result<(), RunError> {

@@ -9,8 +9,8 @@ use daemon::{Daemon, Unready};
 use serde::Deserialize;
 
 /// The directory in which container runtimes look for CNI configurations. They use the first file in lexical order.
-pub(crate) const DIRECTORY: &str = "/etc/cni/net.d";
-pub(crate) const FILE: &str = "10-heddle.conflist";
+pub(crate) const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
+pub(crate) const CONFLIST_NAME: &str = "10-heddle.conflist";
 
 /// The path of the CNI configuration list (`.conflist`) next to heddle's configuration file `config`.
 pub(crate) fn source_path(config: &Path) -> PathBuf {
@@ -22,7 +22,7 @@ pub(super) struct CniConfig {
     text: String,
     network: String,
     /// The network's readiness when it was last logged and acted on.
-    applied: Option<Result<(), Unready>>,
+    last_readiness: Option<Result<(), Unready>>,
     has_failed: bool,
 }
 
@@ -37,7 +37,7 @@ impl CniConfig {
         let path = Some(source_path(config)).filter(|path| path.exists())?;
         let result = fs::read_to_string(&path).and_then(|text| {
             let List { name } = serde_json::from_str(&text)?;
-            Ok(Self { text, network: name, applied: None, has_failed: false })
+            Ok(Self { text, network: name, last_readiness: None, has_failed: false })
         });
         result.inspect_err(|error| tracing::error!(%error, "cannot use {}", path.display())).ok()
     }
@@ -46,12 +46,12 @@ impl CniConfig {
     /// cluster, because a runtime also needs it to delete pods.
     pub(super) fn reconcile(&mut self, daemon: &Daemon) {
         let state = daemon.check_readiness(&self.network);
-        if self.applied.as_ref() == Some(&state) {
+        if self.last_readiness.as_ref() == Some(&state) {
             return;
         }
         let result = match state {
             Ok(()) => self.install(),
-            Err(Unready::NoCluster) => withdraw(),
+            Err(Unready::NoCluster) => remove_conflist(),
             Err(_) => Ok(()),
         };
         let (network, had_failed) = (&self.network, self.has_failed);
@@ -59,21 +59,23 @@ impl CniConfig {
         match (result, &state) {
             (Err(_), _) if had_failed => {}
             (Err(error), _) => {
-                tracing::error!(%error, "cannot update {DIRECTORY}/{FILE}; retrying")
+                tracing::error!(%error, "cannot update {CONFIG_DIRECTORY}/{CONFLIST_NAME}; retrying")
             }
-            (_, Ok(())) => tracing::info!(network, "ready for pods; wrote {DIRECTORY}/{FILE}"),
+            (_, Ok(())) => {
+                tracing::info!(network, "ready for pods; wrote {CONFIG_DIRECTORY}/{CONFLIST_NAME}")
+            }
             (_, Err(reason)) => tracing::warn!(network, "not ready for pods: {reason}"),
         }
-        self.applied = (!self.has_failed).then_some(state);
+        self.last_readiness = (!self.has_failed).then_some(state);
     }
 
     fn install(&self) -> io::Result<()> {
-        fs::create_dir_all(DIRECTORY)?;
-        write_private(DIRECTORY, FILE, &self.text)
+        fs::create_dir_all(CONFIG_DIRECTORY)?;
+        write_private(CONFIG_DIRECTORY, CONFLIST_NAME, &self.text)
     }
 }
 
-pub(super) fn withdraw() -> io::Result<()> {
-    let path = Path::new(DIRECTORY).join(FILE);
+pub(super) fn remove_conflist() -> io::Result<()> {
+    let path = Path::new(CONFIG_DIRECTORY).join(CONFLIST_NAME);
     if path.exists() { fs::remove_file(path) } else { Ok(()) }
 }

@@ -32,15 +32,15 @@ impl DockerTasks {
     ) -> Result<Self, RunError> {
         let mut docker = Self::default();
         docker.tasks.spawn_local(netavark::watch_removals(host.api.clone()));
-        let inherited =
+        let old_socket =
             inherited.map(|(path, socket)| Socket::taken_over(&path, socket)).transpose()?;
         if let Some(path) = &host.docker {
-            let socket = inherited.filter(|socket| socket.is_at(path));
+            let socket = old_socket.filter(|socket| socket.is_at(path));
             let socket = socket.map_or_else(|| Socket::open(path), Ok)?;
             let fd = socket.copy();
             let fd = fd.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
-            let duplicate = Socket::taken_over(Path::new(""), fd)?;
-            let plugin = Plugin::open(&host.api, duplicate, &host.state, Scope::Local);
+            let driver_socket = Socket::taken_over(Path::new(""), fd)?;
+            let plugin = Plugin::open(&host.api, driver_socket, &host.state, Scope::Local);
             let plugin = plugin.map_err(|error| RunError::Docker(error.into()))?;
             docker.tasks.spawn_local(plugin.with_engine(host.swarm.as_deref()).serve());
             docker.plugin_socket = Some(socket);
@@ -51,8 +51,8 @@ impl DockerTasks {
                 .tasks
                 .spawn_local(watcher.map_err(|error| RunError::Docker(error.into()))?.watch());
             if host.swarm_setup {
-                let state = host.state.join(SWARM_PLUGIN_DIR);
-                docker.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state).run());
+                let state_dir = host.state.join(SWARM_PLUGIN_DIR);
+                docker.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state_dir).run());
             }
         }
         Ok(docker)

@@ -86,7 +86,7 @@ impl EventLoop {
         }
         if mode == ShutdownMode::Detach
             && self.cni.is_some()
-            && let Err(error) = cni::withdraw()
+            && let Err(error) = cni::remove_conflist()
         {
             tracing::error!(%error, "cannot remove the CNI configuration");
         }
@@ -114,7 +114,7 @@ impl EventLoop {
                 _ = self.signals.terminate.recv() => return Ok(ShutdownMode::Leave),
                 _ = self.signals.interrupt.recv() => return Ok(ShutdownMode::Leave),
                 _ = self.signals.hangup.recv() => drop(spawn_local(log_failure(graceful::reload(&daemon)))),
-                () = pacing.changed() => pacing.note_change(),
+                () = pacing.changed() => pacing.postpone_idle(),
                 _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().look_after()?,
                 _ = housekeeping.tick() => {
                     do_housekeeping(&mut daemon.borrow_mut(), is_idle)?;
@@ -131,7 +131,7 @@ impl EventLoop {
                     daemon.borrow_mut().follow_cluster([]);
                 }
                 Some(scrape) = self.metrics.wish() => self.metrics.fulfil(scrape, &daemon.borrow()),
-                Some(request) = self.api.upgrades.recv() => {
+                Some(request) = self.api.upgrade_requests.recv() => {
                     if let Some(pid) = self.upgrade(request) {
                         tell_systemd(&[NotifyState::MainPid(pid)]);
                         return Ok(ShutdownMode::Succeeded);

@@ -16,36 +16,35 @@ use tokio::time::{Instant, sleep};
 /// Interval at which containers and their devices are reconciled, unless the switch is idle.
 pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long reconciliation stays frequent after a change.
-const SETTLING_TIME: Duration = Duration::from_secs(3);
+const IDLE_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Pacing {
-    changes: Arc<Notify>,
+    change_signal: Arc<Notify>,
     /// The time at which the switch counts as idle. `None` if there is no netlink monitor, so that host changes must be polled for.
-    settled_at: Option<Instant>,
+    idle_at: Option<Instant>,
 }
 
 impl Pacing {
     /// Starts watching the host for changes. Must be called in the control thread's `LocalSet`.
     pub(super) fn start(switch: &Switch) -> Self {
-        let changes = switch.changes();
+        let change_signal = switch.changes();
         let watcher = open_monitor()
-            .map(|(monitor, socket)| watch_host(monitor, socket, Arc::clone(&changes)));
-        let settled_at =
-            watcher.map(tokio::task::spawn_local).map(|_| Instant::now() + SETTLING_TIME);
-        Self { changes, settled_at }
+            .map(|(monitor, socket)| watch_host(monitor, socket, Arc::clone(&change_signal)));
+        let idle_at = watcher.map(tokio::task::spawn_local).map(|_| Instant::now() + IDLE_DELAY);
+        Self { change_signal, idle_at }
     }
 
     pub(super) fn is_idle(&self, switch: &Switch) -> bool {
-        self.settled_at.is_some_and(|at| at <= Instant::now()) && !switch.needs_polling()
+        self.idle_at.is_some_and(|at| at <= Instant::now()) && !switch.needs_polling()
     }
 
     /// Waits for a change of the model, or of the host's devices, addresses or routes.
     pub(super) async fn changed(&self) {
-        self.changes.notified().await;
+        self.change_signal.notified().await;
     }
 
-    pub(super) fn note_change(&mut self) {
-        self.settled_at = self.settled_at.map(|_| Instant::now() + SETTLING_TIME);
+    pub(super) fn postpone_idle(&mut self) {
+        self.idle_at = self.idle_at.map(|_| Instant::now() + IDLE_DELAY);
     }
 }
 

@@ -26,7 +26,7 @@ use crate::sa::static_keys::StaticSa;
 #[derive(Debug, Clone, Default)]
 pub struct PeerPaths {
     /// Next hops by peer, if heddle writes the outer Ethernet header itself.
-    hops: Option<BTreeMap<PortId, PeerRoute>>,
+    peer_routes: Option<BTreeMap<PortId, PeerRoute>>,
     /// The next hops of external hosts through the underlay, for direct server return.
     external_hops: Option<Arc<NextHops>>,
     /// Unused: egress NAT is always done by the host's kernel.
@@ -58,12 +58,12 @@ pub enum Rerouted {
 impl PeerPaths {
     /// Switches from kernel routing to next hops that heddle resolves itself, and clears the known next hops.
     pub fn forget_hops(&mut self) {
-        self.hops = Some(BTreeMap::new());
+        self.peer_routes = Some(BTreeMap::new());
     }
 
     /// Leaves routing to kernel sockets. Returns whether that is a change.
     pub fn leave_to_sockets(&mut self) -> bool {
-        self.hops.take().is_some()
+        self.peer_routes.take().is_some()
     }
 
     /// Sets the next hops of external hosts.
@@ -92,19 +92,19 @@ impl PeerPaths {
     /// a live SA changes.
     #[must_use]
     pub fn rehearsal(&self, model: &Model) -> Self {
-        let negotiated = model.peers.values().filter_map(|peer| {
-            let end = self.sealing(peer.id)?.iter().next()?;
-            let end = end.with_key(dummy_key(end.cipher())?);
-            Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), end)))
+        let negotiated_sas = model.peers.values().filter_map(|peer| {
+            let live_sa = self.sealing(peer.id)?.iter().next()?;
+            let dummy_sa = live_sa.with_key(dummy_key(live_sa.cipher())?);
+            Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), dummy_sa)))
         });
         Self {
-            hops: self.hops.clone(),
+            peer_routes: self.peer_routes.clone(),
             external_hops: self.external_hops.clone(),
             masquerades: self.masquerades,
             host_routes: Arc::clone(&self.host_routes),
             shared_networks: Arc::clone(&self.shared_networks),
             mtus: self.mtus.clone(),
-            negotiated: negotiated.collect(),
+            negotiated: negotiated_sas.collect(),
             ..Self::default()
         }
     }
@@ -115,12 +115,12 @@ impl PeerPaths {
 
     /// Whether kernel sockets route the outer packets.
     pub fn are_of_sockets(&self) -> bool {
-        self.hops.is_none()
+        self.peer_routes.is_none()
     }
 
     /// Records a peer's next hops. Does nothing while the underlay uses kernel sockets, which do their own routing.
     pub fn set(&mut self, peer: PortId, route: PeerRoute) {
-        if let Some(hops) = &mut self.hops {
+        if let Some(hops) = &mut self.peer_routes {
             hops.insert(peer, route);
         }
     }
@@ -152,13 +152,13 @@ impl PeerPaths {
         for (&peer, sas) in &by_peer {
             let inherited_ivs = &self.inherited_ivs;
             let first_iv = |sa: &StaticSa| {
-                let inherited = inherited_ivs.get(&(peer, sa.spec.spi));
-                let inherited = inherited.filter(|(key, _)| key.bytes() == sa.secret());
-                inherited.map_or_else(|| vector_at(now), |(_, iv)| *iv)
+                let inherited_iv = inherited_ivs.get(&(peer, sa.spec.spi));
+                let inherited_iv = inherited_iv.filter(|(key, _)| key.bytes() == sa.secret());
+                inherited_iv.map_or_else(|| vector_at(now), |(_, iv)| *iv)
             };
-            let installed = self.static_sas.remove(&peer).unwrap_or_default();
+            let installed_sas = self.static_sas.remove(&peer).unwrap_or_default();
             if !sas.is_empty() {
-                self.static_sas.insert(peer, installed.follow(sas, peer, first_iv));
+                self.static_sas.insert(peer, installed_sas.follow(sas, peer, first_iv));
             }
         }
         Rerouted::Peers(by_peer.into_keys().collect())
@@ -193,10 +193,10 @@ impl PeerPaths {
 
     /// Executes the SA commands of a key exchange with a peer.
     pub fn agree(&mut self, peer: PeerId, commands: &[Command]) {
-        let negotiated =
+        let negotiated_sas =
             self.negotiated.entry(peer.port).or_insert_with(|| NegotiatedSas::new(peer));
-        negotiated.obey(commands);
-        if negotiated.is_empty() {
+        negotiated_sas.obey(commands);
+        if negotiated_sas.is_empty() {
             self.negotiated.remove(&peer.port);
         }
     }
@@ -230,21 +230,21 @@ impl PeerPaths {
         self.static_sas.remove(&peer);
         self.negotiated.remove(&peer);
         self.mtus.remove(&peer);
-        if let Some(hops) = &mut self.hops {
+        if let Some(hops) = &mut self.peer_routes {
             hops.remove(&peer);
         }
     }
 
     /// A peer's next hops; `None` if they are not resolved yet, or kernel sockets route.
     pub fn way(&self, peer: PortId) -> Option<&PeerRoute> {
-        self.hops.as_ref()?.get(&peer)
+        self.peer_routes.as_ref()?.get(&peer)
     }
 
     /// The source and destination MAC address for each next hop of a peer. If kernel sockets route,
     /// there is one pair of zero addresses.
     pub fn macs(&self, peer: PortId) -> Vec<(MacAddr, MacAddr)> {
         let macs = |hop: &Hop| (hop.source_mac, hop.destination_mac);
-        match (&self.hops, self.way(peer)) {
+        match (&self.peer_routes, self.way(peer)) {
             (None, _) => vec![Default::default()],
             (Some(_), Some(Ok(hops))) => hops.iter().map(macs).collect(),
             (Some(_), _) => Vec::new(),

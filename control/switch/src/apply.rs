@@ -16,7 +16,7 @@ impl Switch {
     /// devices are deleted. Deletions precede creations, which may reuse a name. New devices are
     /// open before the tables refer to them. Unaffected ports lose no packets.
     pub fn carry_out(&mut self, plan: Plan) -> Result<(), SwitchError> {
-        self.changes.notify_one();
+        self.change_signal.notify_one();
         let Plan { next, changes, retired, .. } = plan;
         let mut services = backends::affected_services(&changes, next.model());
         if changes.iter().any(Change::is_of_remote) {
@@ -36,7 +36,7 @@ impl Switch {
             self.plane.prepare_tunnels(&mut self.ports, next.model())?;
         }
         self.apply_additions(&additions, next.model())?;
-        if additions.iter().any(Change::is_of_host_port) {
+        if additions.iter().any(Change::affects_host_port) {
             self.parents.apply(next.model(), &self.plane, &self.ports, true);
         }
         self.inventory = next;
@@ -74,7 +74,7 @@ impl Switch {
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
         self.update_snooped_networks(model);
         let tables = compile::listen(&tables, &self.snooper.news());
-        self.host_updater().begin_handover(&[]);
+        self.host_updater().flush_reassigned(&[]);
         self.plane.publish(tables)?;
         // Stop mirroring to removed ports before their numbers are reused.
         self.ports.aim(&self.plane, model)?;
@@ -112,11 +112,12 @@ impl Switch {
         }
         update_shared_devices(&mut self.ports, &self.plane, changes, model)?;
         self.peers.apply_changes(changes, model);
-        self.host_updater().begin_handover(changes);
+        self.host_updater().flush_reassigned(changes);
         let rerouted = self.peers.next_hops.resolve(&self.ports, model, &mut self.peers.paths);
-        let rerouted = rerouted.and(self.peers.paths.secure(model, &self.manual, since_epoch()));
+        let changed_peers =
+            rerouted.and(self.peers.paths.secure(model, &self.manual, since_epoch()));
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
-        self.plane.publish(compile::reroute(&tables, &rerouted, model, &self.peers.paths))?;
+        self.plane.publish(compile::reroute(&tables, &changed_peers, model, &self.peers.paths))?;
         if !affects_ports(changes) {
             return Ok(());
         }
@@ -134,13 +135,13 @@ impl Switch {
         match change {
             Change::EndpointAdded(endpoint) => {
                 if let Some(network) = model.networks.get(&endpoint.spec.network) {
-                    self.ports.attach(&self.plane, &self.instance, endpoint, network)?;
+                    self.ports.attach(&self.plane, &self.alias_prefix, endpoint, network)?;
                     warn_if_waiting(&self.ports, endpoint.id);
                 }
             }
             Change::EndpointChanged { new, .. } => {
                 if let Some(network) = model.networks.get(&new.spec.network) {
-                    self.ports.change(&self.plane, &self.instance, new, network)?;
+                    self.ports.change(&self.plane, &self.alias_prefix, new, network)?;
                 }
             }
             Change::NetworkAdded(network) => self.plane.join(network)?,
@@ -148,7 +149,7 @@ impl Switch {
                 self.plane.rejoin(new);
                 let name = &new.spec.name;
                 for endpoint in model.endpoints_of(name).chain(model.host_port(name)) {
-                    self.ports.change(&self.plane, &self.instance, endpoint, new)?;
+                    self.ports.change(&self.plane, &self.alias_prefix, endpoint, new)?;
                 }
             }
             Change::UplinkAdded(uplink) => {

@@ -21,7 +21,7 @@ pub(crate) struct BackendHealth {
     /// Receives results from the host stack.
     results: CheckResults,
     /// The latest result of each local check, by service and backend.
-    latest: BTreeMap<(String, BackendTarget), CheckResult>,
+    latest_results: BTreeMap<(String, BackendTarget), CheckResult>,
     /// The failing backends that each peer has reported, with their services.
     remote_failures: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
     /// For each service, the host stack port from which its health checks are sent.
@@ -33,7 +33,7 @@ pub(crate) struct BackendHealth {
 impl Switch {
     /// The latest result of this host's check of a backend.
     pub fn finding(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
-        self.health.latest(service, backend)
+        self.health.latest_result(service, backend)
     }
 
     /// Injects a check result, as the host stack would.
@@ -127,7 +127,7 @@ impl BackendHealth {
         let is_checked = |service: &String, backend: &BackendTarget| {
             checked_backends.get(service).is_none_or(|set| set.contains(backend))
         };
-        self.latest.retain(|(service, backend), _| is_checked(service, backend));
+        self.latest_results.retain(|(service, backend), _| is_checked(service, backend));
         // A backend without a local check is up, unless its own host reports a failure.
         let is_failing = |service: &str, backend: &BackendTarget| {
             let is_checked = is_checked(&service.to_owned(), backend);
@@ -137,8 +137,8 @@ impl BackendHealth {
         inventory.judge(services, is_failing)
     }
 
-    fn latest(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
-        self.latest.get(&(service.to_owned(), backend.clone()))
+    fn latest_result(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
+        self.latest_results.get(&(service.to_owned(), backend.clone()))
     }
 
     /// Records and logs new check results. Returns a plan if they change the status of a backend.
@@ -153,7 +153,7 @@ impl BackendHealth {
         let updates: BTreeMap<_, _> =
             updates.into_iter().filter(|(key, _)| is_checked(key)).collect();
         for ((service, backend), CheckResult { is_up, ailment }) in &updates {
-            let was_up = self.latest(service, backend).is_none_or(|before| before.is_up);
+            let was_up = self.latest_result(service, backend).is_none_or(|before| before.is_up);
             match ailment {
                 Some(failure) if was_up && !is_up => {
                     tracing::warn!(service, %backend, why = %failure, "a backend is down");
@@ -167,7 +167,7 @@ impl BackendHealth {
         };
         let services = updates.keys().map(|(service, _)| service.clone()).collect();
         let plan = inventory.judge(&services, is_failing);
-        self.latest.extend(updates);
+        self.latest_results.extend(updates);
         plan
     }
 
@@ -219,25 +219,25 @@ fn targets(model: &Model, service: &Service) -> Vec<(Target, bool)> {
     let backends = service.spec.backends.iter().zip(&service.standings);
     let enabled_backends = backends.filter(|(backend, _)| backend.state != State::Down);
     let targets = enabled_backends.filter_map(|(backend, status)| {
-        Some((target(model, service, &backend.place)?, !status.is_failing))
+        Some((check_target(model, service, &backend.place)?, !status.is_failing))
     });
     targets.collect()
 }
 
 /// The health check target of a backend; `None` if the service has no check, the backend is remote, or
 /// its subnet has no gateway to check it from.
-fn target(model: &Model, service: &Service, backend: &BackendTarget) -> Option<Target> {
-    let rule = service.spec.health.as_ref()?;
-    let protocol = if rule.check == Check::Udp { protocol::UDP } else { protocol::TCP };
+fn check_target(model: &Model, service: &Service, backend: &BackendTarget) -> Option<Target> {
+    let health_spec = service.spec.health.as_ref()?;
+    let protocol = if health_spec.check == Check::Udp { protocol::UDP } else { protocol::TCP };
     let ports = &service.spec.ports;
     let listener = ports.iter().find(|port| port.protocol == protocol).or_else(|| ports.first());
-    let port = listener.map(|listener| listener.port).or(rule.port)?;
+    let port = listener.map(|listener| listener.port).or(health_spec.port)?;
     let network = model.networks.get(&service.spec.network)?;
     let (address, mac) = [true, false].into_iter().find_map(|is_v4| {
         let (mut address, resident) = model.backend(service.segment, backend, (is_v4, port))?;
         network.spec.subnet_of(address.ip())?.gateway?;
-        rule.port.inspect(|port| address.set_port(*port));
+        health_spec.port.inspect(|port| address.set_port(*port));
         resident.endpoint.map(|endpoint| (address, endpoint.mac))
     })?;
-    Some(Target { backend: backend.clone(), at: address, mac, rule: rule.clone() })
+    Some(Target { backend: backend.clone(), at: address, mac, rule: health_spec.clone() })
 }

@@ -59,7 +59,7 @@ pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     for network in model.networks.values() {
         services::put(&mut tables, model, network, &NextServices::new(), |_| true);
     }
-    services::publish(&mut tables, model);
+    services::put_published(&mut tables, model);
     egress_nat::put(&mut tables, model, paths);
     host::put(&mut tables, model, paths);
     tables
@@ -113,7 +113,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
     services::apply(&mut tables, changes, model, paths);
     policy::apply(&mut tables, changes, model);
     egress_nat::put(&mut tables, model, paths);
-    if changes.iter().any(|change| change.is_of_sharing() || change.is_of_host_port()) {
+    if changes.iter().any(|change| change.is_of_sharing() || change.affects_host_port()) {
         host::put(&mut tables, model, paths);
     }
     tables
@@ -131,8 +131,8 @@ pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u6
         tables.segments.row_mut(network.id.index()).snooping = live_row.snooping.clone();
         let services = tables.segment(network.id).and_then(|row| row.services.as_ref());
         if let Some((services, live_services)) = services.zip(live_row.services.as_ref()) {
-            let pairs = services.all().zip(live_services.all());
-            pairs.for_each(|((_, service), (_, live))| service.load_like(live));
+            let service_pairs = services.all().zip(live_services.all());
+            service_pairs.for_each(|((_, service), (_, live))| service.load_like(live));
         }
     }
     tables
@@ -162,8 +162,8 @@ pub fn reroute(tables: &Tables, rerouted: &Rerouted, model: &Model, paths: &Peer
 fn put_uplink(tables: &mut Tables, uplink: &Uplink) {
     *tables.ports.row_mut(uplink.id.index()) = uplink_row(uplink);
     for (segment, ageing) in &uplink.ageing {
-        tables.segments.row_mut(segment.index()).ageing = seconds(*ageing);
-        join(tables, *segment, uplink.id);
+        tables.segments.row_mut(segment.index()).ageing = to_seconds(*ageing);
+        join_segment(tables, *segment, uplink.id);
     }
 }
 
@@ -195,7 +195,7 @@ fn put_network(tables: &mut Tables, network: &Network) {
     tables.served += u64::from(had_egress && !Outside::serves(&network.spec));
     row.routes = routes;
     if !network.spec.is_on_lan() {
-        row.ageing = seconds(network.spec.ageing);
+        row.ageing = to_seconds(network.spec.ageing);
     }
     snooping::put(row, network);
     if let Some(overlay) = &network.spec.overlay {
@@ -206,7 +206,7 @@ fn put_network(tables: &mut Tables, network: &Network) {
         row.guarded = network.spec.anti_spoof;
         tables.vnis.insert(network.vni, network.id);
     }
-    *tables.ports.row_mut(network.host.index()) = host_row(network);
+    *tables.ports.row_mut(network.host.index()) = host_stack_row(network);
 }
 
 /// Removes a network's table rows. A VLAN segment is kept, since its parent device and other networks still use it.
@@ -252,7 +252,7 @@ fn routes(network: &Network) -> Routes {
     Routes { subnets: subnets.collect(), lead_out: Outside::serves(&network.spec) }
 }
 
-fn seconds(interval: Interval) -> u32 {
+fn to_seconds(interval: Interval) -> u32 {
     u32::try_from(interval.duration().as_secs()).unwrap_or(u32::MAX)
 }
 
@@ -269,7 +269,7 @@ fn uplink_row(uplink: &Uplink) -> Port {
     }
 }
 
-fn host_row(network: &Network) -> Port {
+fn host_stack_row(network: &Network) -> Port {
     Port {
         role: Role::Host(network.id),
         generation: network.host_generation,
@@ -282,7 +282,7 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
     let spec = &network.spec;
     let identity = || Identity::new(endpoint.mac, endpoint.addresses.iter().map(|net| net.addr()));
     let limit = endpoint.spec.limits.storm.map(|rate| rate.0);
-    let storm = limit.or(spec.overlay.is_some().then_some(overlay::MAX_BUM_RATE));
+    let storm_limit = limit.or(spec.overlay.is_some().then_some(overlay::MAX_BUM_RATE));
     Port {
         role: match &network.trunk {
             Some(trunk) => Role::Trunk(Arc::clone(trunk)),
@@ -296,8 +296,8 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
         learns: !spec.anti_spoof && spec.name != OUTSIDE,
         bars: if spec.isolated { Bars::ISOLATED } else { Bars::NONE },
         mac_limit: spec.mac_limit,
-        storm: storm.map(|rate| Arc::new(RateLimiter::new(rate))),
-        messages: spec.multicast_snooping.then(|| snooping::limit(1)),
+        storm: storm_limit.map(|rate| Arc::new(RateLimiter::new(rate))),
+        messages: spec.multicast_snooping.then(|| snooping::message_limiter(1)),
         policy: None,
     }
 }
@@ -376,7 +376,7 @@ fn segments(role: &Role) -> Vec<SegmentId> {
     }
 }
 
-fn join(tables: &mut Tables, segment: SegmentId, port: PortId) {
+fn join_segment(tables: &mut Tables, segment: SegmentId, port: PortId) {
     let row = tables.segments.row_mut(segment.index());
     if let Err(index) = row.members.binary_search(&port) {
         Arc::make_mut(&mut row.members).insert(index, port);
@@ -391,14 +391,14 @@ fn set_port(tables: &mut Tables, port: PortId, row: Port) {
     if tables.port(port).role != row.role {
         let (old_ids, new_ids) = (segments(&tables.port(port).role), segments(&row.role));
         for segment in old_ids.into_iter().filter(|segment| !new_ids.contains(segment)) {
-            leave(tables, segment, port);
+            leave_segment(tables, segment, port);
         }
-        new_ids.into_iter().for_each(|segment| join(tables, segment, port));
+        new_ids.into_iter().for_each(|segment| join_segment(tables, segment, port));
     }
     *tables.ports.row_mut(port.index()) = row;
 }
 
-fn leave(tables: &mut Tables, segment: SegmentId, port: PortId) {
+fn leave_segment(tables: &mut Tables, segment: SegmentId, port: PortId) {
     let row = tables.segments.row_mut(segment.index());
     if let Ok(index) = row.members.binary_search(&port) {
         Arc::make_mut(&mut row.members).remove(index);

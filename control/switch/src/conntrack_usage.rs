@@ -24,9 +24,9 @@ pub(crate) struct ConntrackUsage {
     /// At the last recount: whether backends had connections, and how many entries had been
     /// created.
     last_recount: (bool, u64),
-    clients: TopTalker,
+    top_client: TopTalker,
     /// Tracks the largest number of ACL flows that any one port has.
-    ports: TopTalker,
+    top_port: TopTalker,
 }
 
 /// The largest number of entries that one client or port had in a table.
@@ -84,9 +84,9 @@ impl ConntrackUsage {
         let [created, flows_created] = plane.entries_created();
         let (tables, now) = (plane.tables(), plane.now().tick());
         let client = |entry: &Connection| tables.client_of(entry);
-        let clients = self.clients.over_quota(plane.connections(), created, now, client);
+        let clients = self.top_client.over_quota(plane.connections(), created, now, client);
         let port = |entry: &Connection| PortId(entry.segment.0);
-        let ports = self.ports.over_quota(plane.flows(), flows_created, now, port);
+        let ports = self.top_port.over_quota(plane.flows(), flows_created, now, port);
         let clients = clients.filter(|clients| *clients != *tables.crowding);
         let ports = ports.filter(|ports| *ports != *tables.talkative);
         if clients.is_none() && ports.is_none() {

@@ -29,8 +29,8 @@ pub(crate) fn choose(config: &Config) -> Vec<Option<usize>> {
     let parents = config.networks.iter().filter_map(|network| network.parent.as_ref());
     let mut devices = underlay.chain(parents.map(|parent| &*parent.device));
     let sysfs = Path::new("/sys");
-    let node = devices.find_map(|device| numa_node(&sysfs.join("class/net").join(device)));
-    choose_automatically(sysfs, cpu_count, &allowed_cpus, node)
+    let nic_node = devices.find_map(|device| numa_node(&sysfs.join("class/net").join(device)));
+    choose_automatically(sysfs, cpu_count, &allowed_cpus, nic_node)
 }
 
 /// One worker per two CPUs, since the containers' own work takes the larger part. Each gets a
@@ -47,15 +47,15 @@ fn choose_automatically(
         return vec![None; count];
     }
     let directory = |cpu| sysfs.join(format!("devices/system/cpu/cpu{cpu}"));
-    let is_local =
+    let is_on_node =
         |&cpu: &usize| node.is_some_and(|n| directory(cpu).join(format!("node{n}")).exists());
-    let any_is_local = allowed.iter().any(is_local);
+    let any_is_local = allowed.iter().any(is_on_node);
     let mut cores = BTreeSet::new();
     let is_first_of_core = |&cpu: &usize| {
         let siblings = fs::read_to_string(directory(cpu).join("topology/thread_siblings_list"));
         siblings.map_or(true, |siblings| cores.insert(siblings))
     };
-    let candidates = allowed.iter().copied().filter(|cpu| !any_is_local || is_local(cpu));
+    let candidates = allowed.iter().copied().filter(|cpu| !any_is_local || is_on_node(cpu));
     let candidates: Vec<_> = candidates.filter(is_first_of_core).collect();
     candidates[candidates.len().saturating_sub(count)..].iter().copied().map(Some).collect()
 }

@@ -24,7 +24,7 @@ const MAX_WARNINGS: u32 = 10;
 pub struct Duplicates {
     rows: BTreeMap<(u64, PortId), Row>,
     /// The address, port and count last read from each slot of each worker's log.
-    last_read: HashMap<(usize, usize), ((Key, PortId), u64)>,
+    slot_cursors: HashMap<(usize, usize), ((Key, PortId), u64)>,
     warnings: Warnings,
 }
 
@@ -66,9 +66,9 @@ pub enum MacLocation {
 struct Warnings {
     last_warned: HashMap<Key, Tick>,
     /// The start of the current interval, and its numbers of logged and suppressed warnings.
-    since: Tick,
-    count: u32,
-    suppressed: u32,
+    interval_start: Tick,
+    logged_count: u32,
+    suppressed_count: u32,
 }
 
 impl Duplicates {
@@ -99,7 +99,7 @@ impl Duplicates {
     /// The number of events added to a record since it was last read; `None` for none.
     fn new_events_since(&mut self, from: (usize, usize), record: &DuplicateRecord) -> Option<u64> {
         let key = (record.sighting.key, record.sighting.seen_at);
-        let old_count = match self.last_read.insert(from, (key, record.count)) {
+        let old_count = match self.slot_cursors.insert(from, (key, record.count)) {
             // A count below the previous one means that the log slot was reused since the last read.
             Some((old_key, count)) if old_key == key && count <= record.count => count,
             _ => 0,
@@ -108,8 +108,8 @@ impl Duplicates {
     }
 
     fn add(&mut self, record: &DuplicateRecord, new_events: u64, names: &Names, now: Tick) {
-        let sighting = &record.sighting;
-        let key = (sighting.key.word(), sighting.seen_at);
+        let event = &record.sighting;
+        let key = (event.key.word(), event.seen_at);
         if let Some(row) = self.rows.get_mut(&key)
             && row.last.age(record.last) == 0
             && row.last != record.last
@@ -119,21 +119,21 @@ impl Duplicates {
             return;
         }
         let old_count = self.rows.get(&key).map(|row| row.count);
-        let network = names.segments.get(&sighting.key.segment());
+        let network = names.segments.get(&event.key.segment());
         let row = Row {
             network: network.map_or("-", |name| name).to_owned(),
-            key: sighting.key,
-            belongs: sighting.belongs.map(|port| names.location(port)),
-            seen_at: names.location(sighting.seen_at),
-            outcome: sighting.outcome,
+            key: event.key,
+            belongs: event.belongs.map(|port| names.location(port)),
+            seen_at: names.location(event.seen_at),
+            outcome: event.outcome,
             count: old_count.unwrap_or(0) + new_events,
             last: record.last,
         };
         self.warnings.warn(&row, now);
         if old_count.is_none() && self.rows.len() >= MAX_ROWS {
-            let oldest = self.rows.iter().max_by_key(|(_, row)| row.last.age(now));
-            let oldest = oldest.map(|(key, _)| *key);
-            oldest.inspect(|oldest| _ = self.rows.remove(oldest));
+            let oldest_row = self.rows.iter().max_by_key(|(_, row)| row.last.age(now));
+            let oldest_key = oldest_row.map(|(key, _)| *key);
+            oldest_key.inspect(|oldest| _ = self.rows.remove(oldest));
         }
         self.rows.insert(key, row);
     }
@@ -145,28 +145,28 @@ impl Warnings {
         if row.outcome == Outcome::Moved || self.last_warned.contains_key(&row.key) {
             return;
         }
-        if self.count >= MAX_WARNINGS {
-            self.suppressed += 1;
+        if self.logged_count >= MAX_WARNINGS {
+            self.suppressed_count += 1;
             return;
         }
-        self.count += 1;
+        self.logged_count += 1;
         self.last_warned.insert(row.key, now);
         tracing::warn!("{}", row.message());
     }
 
     fn end_interval(&mut self, now: Tick) {
         self.last_warned.retain(|_, last_warned| last_warned.age(now) < WARNING_INTERVAL_SECS);
-        if self.since.age(now) < WARNING_INTERVAL_SECS {
+        if self.interval_start.age(now) < WARNING_INTERVAL_SECS {
             return;
         }
-        if self.suppressed > 0 {
-            let addresses = self.suppressed;
+        if self.suppressed_count > 0 {
+            let addresses = self.suppressed_count;
             tracing::warn!(
                 addresses,
                 "more duplicate MAC warnings suppressed: see `heddle show duplicates`"
             );
         }
-        (self.since, self.count, self.suppressed) = (now, 0, 0);
+        (self.interval_start, self.logged_count, self.suppressed_count) = (now, 0, 0);
     }
 }
 

@@ -17,13 +17,13 @@ pub enum SwitchError {
     #[error(transparent)]
     Worker(#[from] WorkerError),
     /// The desired state cannot be planned.
-    #[error("{}", list(.0))]
+    #[error("{}", format_errors(.0))]
     Plan(Vec<PlanError>),
     /// `getrandom` failed.
     #[error("cannot get random numbers: {0}")]
     Random(rustix::io::Errno),
 }
 
-fn list(errors: &[PlanError]) -> String {
+fn format_errors(errors: &[PlanError]) -> String {
     errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }

@@ -46,7 +46,7 @@ struct HostDevices {
     /// Whether the shared link between heddle and the host's kernel is open.
     has_link: bool,
     /// The number of per-network TAPs to the host that are open.
-    host_ports: usize,
+    open_taps: usize,
     uses_xdp: bool,
 }
 
@@ -129,11 +129,11 @@ impl HostNetwork {
         };
         for (old, new) in pairs().filter_map(|(old, new)| Some((old?, new))) {
             let old_addresses = old.addresses.iter().map(IpNet::addr);
-            let is_kept = |address: &IpAddr| {
+            let is_still_assigned = |address: &IpAddr| {
                 new.is_some_and(|new| new.addresses.iter().any(|other| other.addr() == *address))
             };
             old_addresses
-                .filter(|address| !is_kept(address))
+                .filter(|address| !is_still_assigned(address))
                 .for_each(|address| self.host.release_address(&old.spec.network, address));
         }
         let new_addresses = pairs().filter_map(|(_, new)| new).flat_map(|new| &new.addresses);
@@ -154,7 +154,7 @@ impl HostNetwork {
 
     fn apply(&mut self, desired: Option<(Setup, Networks)>, has_devices: bool) {
         match desired {
-            Some((setup, networks)) if has_devices => self.host.apply_with(setup, networks),
+            Some((setup, networks)) if has_devices => self.host.apply_networks(setup, networks),
             Some(_) => self.host.suspend(),
             None => self.host.release(),
         }
@@ -211,18 +211,18 @@ impl HostUpdater<'_> {
         }
         self.host_network.update_neighbors(changes, [self.model, model]);
         if affects_host(changes, model) {
-            self.ports.reserved.shared_with_swarm = setup::swarm_ports(model).collect();
+            self.ports.reservations.shared_with_swarm = setup::swarm_ports(model).collect();
             let forwards = networks::forwards(model, self.host_network.routes());
             if changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_))) {
                 self.host_network.host.withdraw(&forwards);
             }
-            self.ports.reserved.set_forwards(forwards);
+            self.ports.reservations.set_forwards(forwards);
             self.choose_xdp_ports(model);
         }
     }
 
     /// Deletes the kernel's conntrack entries for addresses that move to another endpoint, before the tables refer to that endpoint.
-    pub(crate) fn begin_handover(&mut self, added: &[Change]) {
+    pub(crate) fn flush_reassigned(&mut self, added: &[Change]) {
         let host = &mut self.host_network.host;
         // At startup, a newly created device may replace an endpoint that was removed while heddle
         // was down.
@@ -250,8 +250,8 @@ impl HostUpdater<'_> {
         let devices @ HostDevices { has_link: has_devices, uses_xdp, .. } = self.host_devices();
         let desired = self.host_network.desired(model, |port| self.has_device(port));
         let setup = desired.map(|(mut setup, networks)| {
-            setup.exempt = self.ports.reserved.conflicting_sockets();
-            setup.redirected = self.ports.reserved.redirected();
+            setup.exempt = self.ports.reservations.conflicting_sockets();
+            setup.redirected = self.ports.reservations.redirected();
             if uses_xdp {
                 let port = |&(protocol, port): &PublishedPort| (protocol, port..=port);
                 setup.bypassed.extend(self.ports.bypassed.iter().map(port));
@@ -270,8 +270,8 @@ impl HostUpdater<'_> {
             self.publish_host_routes(model)?;
         }
         let is_due = self.host_network.next_xdp_port_check.is_some_and(|next| now >= next);
-        let has_changed =
-            self.ports.reserved.retry(now) || self.host_network.devices != self.host_devices();
+        let has_changed = self.ports.reservations.retry_binds(now)
+            || self.host_network.devices != self.host_devices();
         if has_changed || is_due {
             self.choose_xdp_ports(model);
         }
@@ -290,7 +290,7 @@ impl HostUpdater<'_> {
         self.host_network.host.begin_handover();
         self.plane.publish(tables)?;
         self.host_network.host.end_handover();
-        self.ports.reserved.set_forwards(networks::forwards(model, self.host_network.routes()));
+        self.ports.reservations.set_forwards(networks::forwards(model, self.host_network.routes()));
         Ok(())
     }
 
@@ -331,9 +331,9 @@ impl HostUpdater<'_> {
     /// because the XDP program cannot tell replies on such a connection from new clients.
     fn choose_xdp_ports(&mut self, model: &Model) {
         // Redirected ports bypass the host's firewall, so redirect them only if direct server return requires it.
-        let is_needed = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
+        let needs_dsr = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
         let candidates: BTreeSet<_> =
-            self.ports.reserved.wildcard_ports().filter(|_| is_needed).collect();
+            self.ports.reservations.wildcard_ports().filter(|_| needs_dsr).collect();
         let new_ports = candidates.difference(&self.ports.bypassed);
         let new_ports: Vec<_> =
             new_ports.map(|&(protocol, port)| (protocol, port..=port)).collect();
@@ -351,7 +351,7 @@ impl HostUpdater<'_> {
         let host_ports = model.networks.keys().filter_map(|network| model.host_port(network));
         HostDevices {
             has_link: model.endpoints.get(OUTSIDE).is_some_and(|port| self.has_device(port)),
-            host_ports: host_ports.filter(|port| self.has_device(port)).count(),
+            open_taps: host_ports.filter(|port| self.has_device(port)).count(),
             uses_xdp: underlay.is_some_and(Port::is_raw),
         }
     }

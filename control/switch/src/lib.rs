@@ -94,9 +94,9 @@ pub struct Switch {
     pub spoofing: Spoofing,
     conntrack_usage: ConntrackUsage,
     /// The prefix of the aliases of all devices that this instance creates.
-    instance: String,
+    alias_prefix: String,
     cores: Vec<Option<usize>>,
-    changes: Arc<Notify>,
+    change_signal: Arc<Notify>,
 }
 
 impl Switch {
@@ -107,10 +107,10 @@ impl Switch {
         mut handoff: Option<(PlaneHandoff, &mut FdList)>,
     ) -> Result<Self, SwitchError> {
         let ports =
-            handoff.as_mut().map(|(handoff, files)| handoff.ports(files)).unwrap_or_default();
+            handoff.as_mut().map(|(handoff, files)| handoff.take_ports(files)).unwrap_or_default();
         let inherited_cores = handoff.as_ref().map(|(handoff, _)| handoff.cores.clone());
         let cores = inherited_cores.unwrap_or_else(|| cores::choose(config));
-        let instance = format!("heddle:{}:", config.host.state.display());
+        let alias_prefix = format!("heddle:{}:", config.host.state.display());
         let settings = Settings {
             cores: cores.clone(),
             memory: usize::try_from(config.host.memory.0).unwrap_or(usize::MAX),
@@ -120,8 +120,13 @@ impl Switch {
             big_tcp: config.host.big_tcp,
         };
         let tables = compile::compile_all(&Model::default(), &PeerPaths::default(), random()?);
-        let plane =
-            Plane::start_instance(&instance, &settings, tables, [random()?, random()?], handoff)?;
+        let plane = Plane::start_instance(
+            &alias_prefix,
+            &settings,
+            tables,
+            [random()?, random()?],
+            handoff,
+        )?;
         Ok(Self {
             inventory: Inventory::default(),
             plane,
@@ -134,10 +139,10 @@ impl Switch {
             spoofing: Spoofing::default(),
             conntrack_usage: ConntrackUsage::default(),
             host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
-            parents: Parents::new(&instance, &config.host.state),
-            instance,
+            parents: Parents::new(&alias_prefix, &config.host.state),
+            alias_prefix,
             cores,
-            changes: Arc::default(),
+            change_signal: Arc::default(),
         })
     }
 
@@ -148,7 +153,7 @@ impl Switch {
 
     /// The prefix of the aliases of all devices that this instance creates.
     pub fn instance(&self) -> &str {
-        &self.instance
+        &self.alias_prefix
     }
 
     /// The next hops, path MTUs and SAs of all peers.
@@ -160,7 +165,7 @@ impl Switch {
     /// An error lists every problem found.
     pub fn plan(&self, desired: &Desired) -> Result<Plan, SwitchError> {
         let errors =
-            parents::bridge_name_conflicts(&self.instance, desired, self.inventory.model());
+            parents::bridge_name_conflicts(&self.alias_prefix, desired, self.inventory.model());
         if !errors.is_empty() {
             return Err(SwitchError::Plan(errors));
         }
@@ -187,7 +192,7 @@ impl Switch {
     /// Removes all of heddle's devices and its state in the kernel.
     pub fn remove_devices(&mut self) -> Result<(), SwitchError> {
         self.host_network.close();
-        self.ports.reserved.set_forwards(Vec::new());
+        self.ports.reservations.set_forwards(Vec::new());
         let port_ids: Vec<_> = self.ports.iter().map(|(id, _)| *id).collect();
         for port in port_ids {
             self.ports.detach(&self.plane, port)?;

@@ -24,12 +24,12 @@ impl Switch {
     /// be waiting.
     pub fn listen(&mut self) -> Result<bool, SwitchError> {
         let now = Duration::from(self.plane.now());
-        let mut processed = 0;
-        while processed < POLL_BUDGET
+        let mut message_count = 0;
+        while message_count < POLL_BUDGET
             && let Some(event) = self.plane.hear()
         {
             self.snooper.hear(event.host, event.from, &event.heard, now);
-            processed += 1;
+            message_count += 1;
         }
         self.snooper.tend(now);
         let updates = self.snooper.news();
@@ -37,7 +37,7 @@ impl Switch {
             self.plane.publish(compile::listen(&self.plane.tables(), &updates))?;
         }
         self.plane.say(self.snooper.outgoing());
-        Ok(processed == POLL_BUDGET)
+        Ok(message_count == POLL_BUDGET)
     }
 
     /// Gives the snooper the networks and ports of `model`.
@@ -53,11 +53,11 @@ impl Switch {
         let tables = self.plane.tables();
         let open_count = |port| self.ports.port(port)?.served();
         let underlay = underlay.and_then(open_count);
-        let state = |port, kind| match kind {
+        let port_state = |port, kind| match kind {
             PortKind::Endpoint => open_count(port),
             PortKind::Peer => underlay.filter(|_| has_next_hop(&tables, port)),
         };
-        self.snooper.attend(underlay, state, self.plane.now().into());
+        self.snooper.attend(underlay, port_state, self.plane.now().into());
         self.listen().map(drop)
     }
 }

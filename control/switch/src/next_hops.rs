@@ -51,7 +51,7 @@ impl NextHopTracker {
             tracing::warn!(%error, "cannot resolve next hops");
             (false, Vec::new())
         });
-        changes.iter().for_each(|(peer, route)| self.record(*peer, route));
+        changes.iter().for_each(|(peer, route)| self.record_route(*peer, route));
         if !port.is_raw() && self.xdp_unreachable_peer(model).is_some() {
             return leave_to_sockets(paths);
         }
@@ -75,11 +75,11 @@ impl NextHopTracker {
     pub(crate) fn xdp_unreachable_peer(&self, model: &Model) -> Option<String> {
         model.underlay.as_ref().filter(|underlay| underlay.spec.io == Transport::Auto)?;
         let (id, reason) = self.xdp_unreachable.first_key_value()?;
-        let name = peer_at(model, *id).map_or("", |peer| &peer.name);
+        let name = peer_by_port(model, *id).map_or("", |peer| &peer.name);
         Some(format!("{name}: {reason}"))
     }
 
-    fn record(&mut self, peer: PortId, route: &PeerRoute) {
+    fn record_route(&mut self, peer: PortId, route: &PeerRoute) {
         match route {
             Err(reason @ (NextHopError::OtherDevice(_) | NextHopError::Encapsulated)) => {
                 self.xdp_unreachable.insert(peer, reason.clone())
@@ -116,13 +116,13 @@ impl NextHopTracker {
 
     /// Starts monitoring routes on this underlay. Returns false if it already does.
     fn start(&mut self, underlay: &Underlay, model: &Model) -> Result<bool, netlink::Error> {
-        let local = (underlay.spec.device.clone(), underlay.address);
-        if self.monitor.as_ref().is_some_and(|(old_endpoint, _)| *old_endpoint == local) {
+        let local_endpoint = (underlay.spec.device.clone(), underlay.address);
+        if self.monitor.as_ref().is_some_and(|(old_endpoint, _)| *old_endpoint == local_endpoint) {
             return Ok(false);
         }
         self.close();
-        let monitor = FibMonitor::open(local.0.clone(), vec![local.1])?;
-        self.monitor = Some((local, monitor));
+        let monitor = FibMonitor::open(local_endpoint.0.clone(), vec![local_endpoint.1])?;
+        self.monitor = Some((local_endpoint, monitor));
         self.add_peers(model.peers.values());
         Ok(true)
     }
@@ -168,12 +168,12 @@ fn leave_to_sockets(paths: &mut PeerPaths) -> Rerouted {
 }
 
 /// The configuration of the peer with this port.
-pub(crate) fn peer_at(model: &Model, port: PortId) -> Option<&config::Peer> {
+pub(crate) fn peer_by_port(model: &Model, port: PortId) -> Option<&config::Peer> {
     Some(&model.peers.values().find(|peer| peer.id == port)?.spec)
 }
 
 fn log_reachability(model: &Model, peer: PortId, route: &PeerRoute) {
-    let Some(spec) = peer_at(model, peer) else { return };
+    let Some(spec) = peer_by_port(model, peer) else { return };
     let (peer, address) = (&spec.name, spec.address);
     match route {
         Ok(hops) => tracing::info!(peer, hops = hops.len(), "peer {peer} is reachable"),

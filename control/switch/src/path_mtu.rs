@@ -15,7 +15,7 @@ use crate::plane::{Plane, sum};
 pub(crate) struct PmtuTracker {
     prober: Option<(LocalEndpoint, Rc<Prober>)>,
     /// The bytes sent to all peers, and when that number last changed.
-    traffic: (u64, Option<Instant>),
+    last_tx: (u64, Option<Instant>),
 }
 
 /// This host's address on the underlay, and the UDP port of VXLAN.
@@ -47,13 +47,13 @@ impl PmtuTracker {
             self.prober().inspect(|prober| prober.note_traffic(peer.id, sent_bytes));
             total_bytes += sent_bytes;
         }
-        if total_bytes != self.traffic.0 {
-            self.traffic = (total_bytes, Some(Instant::now()));
+        if total_bytes != self.last_tx.0 {
+            self.last_tx = (total_bytes, Some(Instant::now()));
         }
     }
 
     pub(crate) fn last_traffic(&self) -> Option<Instant> {
-        self.traffic.1
+        self.last_tx.1
     }
 
     pub(crate) fn prober(&self) -> Option<&Rc<Prober>> {
@@ -63,17 +63,17 @@ impl PmtuTracker {
     /// Starts a prober for this underlay's address. If its sockets cannot be opened, the device's
     /// MTU is assumed for all paths.
     fn start(&mut self, underlay: &Underlay) {
-        let local = (underlay.address, underlay.spec.vxlan_port);
-        if self.prober.as_ref().is_some_and(|(old_endpoint, _)| *old_endpoint == local) {
+        let local_endpoint = (underlay.address, underlay.spec.vxlan_port);
+        if self.prober.as_ref().is_some_and(|(old_endpoint, _)| *old_endpoint == local_endpoint) {
             return;
         }
-        let (address, port) = local;
+        let (address, port) = local_endpoint;
         let options =
             Options { address, port, mtu: underlay.mtu.bytes(), timing: Timing::default() };
         // The fallback to zero is not expected to be used: `getrandom` already succeeded when the switch started.
         let random = || super::random().unwrap_or_default();
         let warn = |error: &_| tracing::warn!(%error, "cannot start path MTU discovery");
         let prober = Prober::open(options, random).inspect_err(warn);
-        self.prober = prober.ok().map(|prober| (local, Rc::new(prober)));
+        self.prober = prober.ok().map(|prober| (local_endpoint, Rc::new(prober)));
     }
 }

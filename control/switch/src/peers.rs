@@ -10,7 +10,7 @@ use model::{Change, Model};
 use protocols::pmtu::PathChange;
 
 use crate::adjacency::{PeerPaths, Rerouted};
-use crate::next_hops::{NextHopTracker, peer_at};
+use crate::next_hops::{NextHopTracker, peer_by_port};
 use crate::path_mtu::PmtuTracker;
 use crate::plane::{Device, Plane, Ports};
 use crate::{Switch, SwitchError, compile};
@@ -29,7 +29,7 @@ impl Switch {
     pub fn resize(&mut self, change: PathChange) -> Result<(), SwitchError> {
         let PathChange { peer, mtu, state } = change;
         let model = self.inventory.model();
-        let Some(config::Peer { name, .. }) = peer_at(model, peer) else { return Ok(()) };
+        let Some(config::Peer { name, .. }) = peer_by_port(model, peer) else { return Ok(()) };
         tracing::debug!(peer = name, mtu, ?state, "path MTU");
         let device_mtu = model.underlay.as_ref().map(|underlay| underlay.mtu.bytes());
         let old_mtu = self.peers.paths.mtu(peer).or(device_mtu);
@@ -38,15 +38,15 @@ impl Switch {
             return Ok(());
         }
         tracing::info!(peer = name, mtu, "path MTU changed");
-        let rerouted = Rerouted::Peers(BTreeSet::from([peer]));
-        self.peers.publish(&mut self.plane, model, &rerouted)
+        let changed_peers = Rerouted::Peers(BTreeSet::from([peer]));
+        self.peers.publish(&mut self.plane, model, &changed_peers)
     }
 
     /// Installs the static SAs and republishes the tables, for changes of SAs that come without a change of the model.
     pub fn secure(&mut self) -> Result<(), SwitchError> {
         let model = self.inventory.model();
-        let rerouted = self.peers.paths.secure(model, &self.manual, since_epoch());
-        self.peers.publish(&mut self.plane, model, &rerouted)
+        let changed_peers = self.peers.paths.secure(model, &self.manual, since_epoch());
+        self.peers.publish(&mut self.plane, model, &changed_peers)
     }
 
     /// Installs negotiated SAs, and confirms each batch once all workers use it.
@@ -111,8 +111,8 @@ impl PeerTracker {
         ports: &Ports,
         model: &Model,
     ) -> Result<(), SwitchError> {
-        let rerouted = self.next_hops.resolve(ports, model, &mut self.paths);
-        self.publish(plane, model, &rerouted)?;
+        let changed_peers = self.next_hops.resolve(ports, model, &mut self.paths);
+        self.publish(plane, model, &changed_peers)?;
         let tables = compile::update_direct_egress(&plane.tables(), model, &self.paths);
         tables.map_or(Ok(()), |tables| Ok(plane.publish(tables)?))
     }

@@ -28,7 +28,7 @@ impl Switch {
 
     /// Notified of each change of the model.
     pub fn changes(&self) -> Arc<Notify> {
-        Arc::clone(&self.changes)
+        Arc::clone(&self.change_signal)
     }
 
     /// Whether a packet was sent to any peer in the last five seconds, as of the last call of [`Switch::tend`].

@@ -32,25 +32,25 @@ impl Switch {
         &mut self,
         services: &NextServices,
     ) -> Result<AbortedConnections, SwitchError> {
-        let mut aborted = Vec::new();
-        let removed = services.iter().filter(|(_, next)| next.is_none());
-        let removed: BTreeSet<_> = removed.map(|(name, _)| name.clone()).collect();
-        if let Some(plan) = self.inventory.close_services(&removed) {
-            let next =
+        let mut aborted_entries = Vec::new();
+        let removed_services = services.iter().filter(|(_, next)| next.is_none());
+        let removed_names: BTreeSet<_> = removed_services.map(|(name, _)| name.clone()).collect();
+        if let Some(plan) = self.inventory.fail_backends(&removed_names) {
+            let next_tables =
                 compile::apply(&self.plane.tables(), &plan.changes, plan.next.model(), self.ways());
-            aborted = self.plane.abort_connections(&next);
-            if !aborted.is_empty() {
-                self.health.closed.extend(removed);
+            aborted_entries = self.plane.abort_connections(&next_tables);
+            if !aborted_entries.is_empty() {
+                self.health.closed.extend(removed_names);
                 self.carry_out(plan)?;
             }
         }
         if services.values().any(Option::is_some) {
-            let next =
+            let next_tables =
                 compile::close_lost_ports(&self.plane.tables(), self.inventory.model(), services);
-            aborted.extend(self.plane.abort_connections(&next));
-            self.plane.publish(next)?;
+            aborted_entries.extend(self.plane.abort_connections(&next_tables));
+            self.plane.publish(next_tables)?;
         }
-        Ok(AbortedConnections(aborted))
+        Ok(AbortedConnections(aborted_entries))
     }
 
     /// Sends a reset probe to both ends of each connection. Returns whether any was sent.

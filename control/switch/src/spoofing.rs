@@ -37,7 +37,7 @@ pub struct Finding {
 #[derive(Debug)]
 struct Record {
     endpoint: Arc<Endpoint>,
-    container: Arc<OnceLock<String>>,
+    container_name: Arc<OnceLock<String>>,
     drops: Drops,
     /// The level of a leaky bucket, in seconds. Each drop in [`Drops::sources`] adds `SOLICITATION_SECS`, and it drains in real time.
     bucket_secs: u64,
@@ -72,7 +72,7 @@ impl Spoofing {
     pub(crate) fn sample(&mut self, ports: &Ports, model: &Model, now: Tick) {
         // Treat the first interval as infinite: the first sample includes drops from before a hot restart, whose rate is unknown.
         let elapsed_secs = self.last_sample.replace(now).map_or(u32::MAX, |last| last.age(now));
-        let mut previous = std::mem::take(&mut self.records);
+        let mut old_records = std::mem::take(&mut self.records);
         for (id, port) in ports.iter() {
             let (Owner::Endpoint(endpoint), drops) = (&port.owner, Drops::of(port)) else {
                 continue;
@@ -80,8 +80,8 @@ impl Spoofing {
             if drops.total() == 0 {
                 continue;
             }
-            let is_same = |old: &Record| old.endpoint.generation == endpoint.generation;
-            let old_record = previous.remove(id).filter(is_same);
+            let is_same_endpoint = |old: &Record| old.endpoint.generation == endpoint.generation;
+            let old_record = old_records.remove(id).filter(is_same_endpoint);
             let mut record = old_record.unwrap_or_else(|| Record::new(endpoint));
             record.endpoint = Arc::clone(endpoint);
             record.update(drops, elapsed_secs, now);
@@ -96,9 +96,9 @@ impl Spoofing {
 
 impl Record {
     fn new(endpoint: &Arc<Endpoint>) -> Self {
-        let (container, drops, bucket_secs, last_detection, is_reported) = Default::default();
+        let (container_name, drops, bucket_secs, last_detection, is_reported) = Default::default();
         let endpoint = Arc::clone(endpoint);
-        Self { endpoint, container, drops, bucket_secs, last_detection, is_reported }
+        Self { endpoint, container_name, drops, bucket_secs, last_detection, is_reported }
     }
 
     fn update(&mut self, drops: Drops, elapsed_secs: u32, now: Tick) {
@@ -117,7 +117,7 @@ impl Record {
     fn finding(&self) -> Option<Finding> {
         self.last_detection.map(|_| Finding {
             endpoint: Arc::clone(&self.endpoint),
-            container: Arc::clone(&self.container),
+            container: Arc::clone(&self.container_name),
             packets: self.drops.total(),
         })
     }

@@ -65,7 +65,7 @@ impl Object {
             let [key, value, capacity] = sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX));
             let map = create_map(name, [kind, key, value, capacity, flags])?;
             for (key, value) in entries {
-                let mut attributes = NO_ATTRIBUTES;
+                let mut attributes = ZEROED_ATTRS;
                 attributes.__bindgen_anon_2.map_fd = raw_fd(map.as_fd());
                 attributes.__bindgen_anon_2.key = address(key);
                 attributes.__bindgen_anon_2.__bindgen_anon_1.value = address(value);
@@ -107,13 +107,13 @@ impl Object {
     /// Loads a program with the type of its section. `replacements` patches constants that the
     /// program moves into registers, as `(old, new)`.
     pub fn load(&self, name: &str, replacements: &[(i32, i32)]) -> Result<OwnedFd, LoadError> {
-        const MOVE_CONSTANT: u8 = 0xb7;
+        const BPF_MOV64_IMM: u8 = 0xb7;
         /// The log level that reports the verifier's errors and totals, without an instruction trace.
         const BPF_LOG_STATS: u32 = 4;
         let not_found = || LoadError { source: Errno::NOEXEC, log: String::new() };
         let program = self.elf.programs.get(name).ok_or_else(not_found)?;
         let mut code = self.elf.functions[&program.function_key()].instructions.clone();
-        for instruction in code.iter_mut().filter(|instruction| instruction.code == MOVE_CONSTANT) {
+        for instruction in code.iter_mut().filter(|instruction| instruction.code == BPF_MOV64_IMM) {
             instruction.imm = replacements
                 .iter()
                 .find(|(old, _)| *old == instruction.imm)
@@ -130,7 +130,7 @@ impl Object {
             }
             _ => return Err(not_found()),
         };
-        let mut attributes = NO_ATTRIBUTES;
+        let mut attributes = ZEROED_ATTRS;
         // SAFETY: all zeroes are valid for every member of the union.
         let load = unsafe { &mut attributes.__bindgen_anon_3 };
         (load.prog_type, load.prog_flags) = (kind as u32, flags);
@@ -138,7 +138,7 @@ impl Object {
         (load.insns, load.insn_cnt) = (address(code.as_ptr()), code.len().try_into().unwrap_or(0));
         load.license = address(c"Dual MIT/GPL".as_ptr());
         // SAFETY: the instructions and the licence outlive the call, which returns a new descriptor.
-        unsafe { create(bpf_cmd::BPF_PROG_LOAD, &mut attributes) }.map_err(|source| {
+        unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_LOAD, &mut attributes) }.map_err(|source| {
             // The log is requested only on a retry, since a log overflow makes the kernel reject a
             // valid program.
             let mut log = [0_u8; 4096];
@@ -146,7 +146,7 @@ impl Object {
             attributes.__bindgen_anon_3.log_size = 4096;
             attributes.__bindgen_anon_3.log_level = BPF_LOG_STATS;
             // SAFETY: as above, and the log has that size.
-            let _ = unsafe { create(bpf_cmd::BPF_PROG_LOAD, &mut attributes) };
+            let _ = unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_LOAD, &mut attributes) };
             let log = String::from_utf8_lossy(&log);
             LoadError { source, log: log.trim_end_matches(['\0', '\n']).to_owned() }
         })
@@ -155,19 +155,19 @@ impl Object {
 
 /// Creates a BPF map. The values of an array map start as zero.
 pub fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
-    let mut attributes = NO_ATTRIBUTES;
+    let mut attributes = ZEROED_ATTRS;
     // SAFETY: all zeroes are valid for every member of the union.
     let map = unsafe { &mut attributes.__bindgen_anon_1 };
     [map.map_type, map.key_size, map.value_size, map.max_entries, map.map_flags] = shape;
     map.map_name = short_name(name);
     // SAFETY: the attributes hold no address, and the call returns a new descriptor.
-    unsafe { create(bpf_cmd::BPF_MAP_CREATE, &mut attributes) }
+    unsafe { bpf_new_fd(bpf_cmd::BPF_MAP_CREATE, &mut attributes) }
 }
 
 /// A map's type, key size, value size, capacity and flags. `EINVAL` for a descriptor that is no BPF object.
 pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     // `info` receives the first six words of `struct bpf_map_info`.
-    let (mut attributes, mut info) = (NO_ATTRIBUTES, [0_u32; 6]);
+    let (mut attributes, mut info) = (ZEROED_ATTRS, [0_u32; 6]);
     attributes.info.bpf_fd = raw_fd(map);
     (attributes.info.info, attributes.info.info_len) = (address(info.as_mut_ptr()), 24);
     // SAFETY: the kernel writes at most that many bytes of `info`.
@@ -178,7 +178,7 @@ pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
 
 /// Pins a map or a program on a BPF file system.
 pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
-    let (mut attributes, path) = (NO_ATTRIBUTES, path.into_c_str()?);
+    let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
     attributes.__bindgen_anon_4.pathname = address(path.as_ptr());
     attributes.__bindgen_anon_4.bpf_fd = raw_fd(object);
     // SAFETY: the path outlives the call.
@@ -187,10 +187,10 @@ pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
 
 /// Opens a pinned map.
 pub fn open_pinned(path: &Path) -> Result<OwnedFd, Errno> {
-    let (mut attributes, path) = (NO_ATTRIBUTES, path.into_c_str()?);
+    let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
     attributes.__bindgen_anon_4.pathname = address(path.as_ptr());
     // SAFETY: the path outlives the call, which returns a new descriptor.
-    unsafe { create(bpf_cmd::BPF_OBJ_GET, &mut attributes) }
+    unsafe { bpf_new_fd(bpf_cmd::BPF_OBJ_GET, &mut attributes) }
 }
 
 /// Attaches an `sk_lookup` program to a network namespace until the result is closed.
@@ -198,12 +198,12 @@ pub(crate) fn link_sk_lookup(
     program: BorrowedFd<'_>,
     netns: BorrowedFd<'_>,
 ) -> Result<OwnedFd, Errno> {
-    let mut attributes = NO_ATTRIBUTES;
+    let mut attributes = ZEROED_ATTRS;
     attributes.link_create.__bindgen_anon_1.prog_fd = raw_fd(program);
     attributes.link_create.__bindgen_anon_2.target_fd = raw_fd(netns);
     attributes.link_create.attach_type = BPF_SK_LOOKUP as u32;
     // SAFETY: the attributes hold no address, and the call returns a new descriptor.
-    unsafe { create(bpf_cmd::BPF_LINK_CREATE, &mut attributes) }
+    unsafe { bpf_new_fd(bpf_cmd::BPF_LINK_CREATE, &mut attributes) }
 }
 
 /// Makes a tc program the only tcx program at the ingress of a device in this thread's namespace. It stays until the device is
@@ -212,19 +212,19 @@ pub(crate) fn link_sk_lookup(
 /// # Errors
 /// `EINVAL` before Linux 6.6, and `ENOSPC` if the device has several such programs.
 pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno> {
-    let (mut attributes, mut id) = (NO_ATTRIBUTES, 0_u32);
+    let (mut attributes, mut id) = (ZEROED_ATTRS, 0_u32);
     attributes.query.__bindgen_anon_1.target_ifindex = index;
     attributes.query.attach_type = BPF_TCX_INGRESS as u32;
     (attributes.query.prog_ids, attributes.query.__bindgen_anon_2.count) =
         (address(&raw mut id), 1);
     // SAFETY: the kernel writes at most one ID.
     unsafe { call(bpf_cmd::BPF_PROG_QUERY, &mut attributes) }?;
-    attributes = NO_ATTRIBUTES;
+    attributes = ZEROED_ATTRS;
     attributes.__bindgen_anon_6.__bindgen_anon_1.prog_id = id;
     // SAFETY: the attributes hold no address, and the call returns a new descriptor.
-    let open = || unsafe { create(bpf_cmd::BPF_PROG_GET_FD_BY_ID, &mut attributes) };
-    let old = (id != 0).then(open).transpose()?;
-    attributes = NO_ATTRIBUTES;
+    let open_old = || unsafe { bpf_new_fd(bpf_cmd::BPF_PROG_GET_FD_BY_ID, &mut attributes) };
+    let old = (id != 0).then(open_old).transpose()?;
+    attributes = ZEROED_ATTRS;
     // SAFETY: all zeroes are valid for every member of the union.
     let attach = unsafe { &mut attributes.__bindgen_anon_5 };
     attach.__bindgen_anon_1.target_ifindex = index;
@@ -238,7 +238,7 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
 
 /// Runs a tc program on a frame (`BPF_PROG_TEST_RUN`), and returns its verdict and the output frame, which must not be longer.
 pub fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Vec<u8>), Errno> {
-    let (mut attributes, mut output) = (NO_ATTRIBUTES, vec![0; frame.len()]);
+    let (mut attributes, mut output) = (ZEROED_ATTRS, vec![0; frame.len()]);
     let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;
     attributes.test.prog_fd = raw_fd(program);
     (attributes.test.data_in, attributes.test.data_size_in) = (address(frame.as_ptr()), length);
@@ -251,11 +251,11 @@ pub fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Vec<u8>),
 }
 
 // SAFETY: all zeroes are valid for this plain C union. The kernel requires them in unused fields.
-const NO_ATTRIBUTES: bpf_attr = unsafe { std::mem::zeroed() };
+const ZEROED_ATTRS: bpf_attr = unsafe { std::mem::zeroed() };
 
 /// # Safety
 /// As for [`call`], and `command` must return a new descriptor.
-unsafe fn create(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<OwnedFd, Errno> {
+unsafe fn bpf_new_fd(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<OwnedFd, Errno> {
     // SAFETY: the caller guarantees the attributes, and that nothing else owns the descriptor.
     unsafe { call(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }

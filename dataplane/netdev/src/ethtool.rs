@@ -25,7 +25,7 @@ const ETH_SS_FEATURES: u32 = 4;
 /// combined counts.
 const CHANNELS_WORDS: usize = 9;
 /// Bytes of one feature's name with its padding (`ETH_GSTRING_LEN`).
-const STRING_BYTES: usize = 32;
+const ETH_GSTRING_LEN: usize = 32;
 /// An upper bound on the number of features; Linux had 60 in 2025.
 const MAX_FEATURES: u32 = 4096;
 /// Words of `struct ethtool_get_features_block`: available, requested, active, never changed.
@@ -101,11 +101,11 @@ pub struct Queues {
 /// [`Error::Refused`], with `ENODEV` if there is no such device; [`Error::BadName`].
 pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
     let request = Request::new(device)?;
-    let names = request.names()?;
-    let blocks = names.len().div_ceil(32);
-    let mut words = vec![0; HEADER_WORDS + blocks * GET_BLOCK_WORDS];
+    let names = request.feature_names()?;
+    let block_count = names.len().div_ceil(32);
+    let mut words = vec![0; HEADER_WORDS + block_count * GET_BLOCK_WORDS];
     words[0] = ETHTOOL_GFEATURES;
-    words[1] = u32::try_from(blocks).unwrap_or(0);
+    words[1] = u32::try_from(block_count).unwrap_or(0);
     request.ioctl_command("read the features of", &mut words)?;
     let bit = |feature: usize, word: usize| {
         words[HEADER_WORDS + feature / 32 * GET_BLOCK_WORDS + word] >> (feature % 32) & 1 == 1
@@ -123,17 +123,17 @@ pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
 /// As [`features`]; [`Error::UnknownFeature`], and nothing is changed.
 pub fn set_features(device: &str, settings: &[(&str, bool)]) -> Result<(), Error> {
     let request = Request::new(device)?;
-    let names = request.names()?;
-    let blocks = names.len().div_ceil(32);
-    let mut words = vec![0; HEADER_WORDS + blocks * SET_BLOCK_WORDS];
+    let names = request.feature_names()?;
+    let block_count = names.len().div_ceil(32);
+    let mut words = vec![0; HEADER_WORDS + block_count * SET_BLOCK_WORDS];
     words[0] = ETHTOOL_SFEATURES;
-    words[1] = u32::try_from(blocks).unwrap_or(0);
+    words[1] = u32::try_from(block_count).unwrap_or(0);
     for &(name, on) in settings {
         let feature = names.iter().position(|kernel_name| kernel_name == name);
         let feature = feature.ok_or_else(|| Error::UnknownFeature(name.to_owned()))?;
-        let block = HEADER_WORDS + feature / 32 * SET_BLOCK_WORDS;
-        words[block] |= 1 << (feature % 32);
-        words[block + 1] |= u32::from(on) << (feature % 32);
+        let block_start = HEADER_WORDS + feature / 32 * SET_BLOCK_WORDS;
+        words[block_start] |= 1 << (feature % 32);
+        words[block_start + 1] |= u32::from(on) << (feature % 32);
     }
     request.ioctl_command("set the features of", &mut words)
 }
@@ -169,7 +169,7 @@ fn filter_features<'n>(
 /// The active queues of a device in the calling thread's namespace, or `None` if its driver does
 /// not report them. More may be allocated.
 pub fn queues(device: &str) -> Result<Option<Queues>, Error> {
-    match channels(&Request::new(device)?) {
+    match read_channels(&Request::new(device)?) {
         Ok([.., receive, send, _, combined]) => Ok(Some(Queues {
             receive: receive.saturating_add(combined),
             send: send.saturating_add(combined),
@@ -188,12 +188,12 @@ pub fn queues(device: &str) -> Result<Option<Queues>, Error> {
 /// As [`features`]; `EINVAL` if the device has fewer queues, or its state forbids the change.
 pub fn set_queues(device: &str, queues: Queues) -> Result<(), Error> {
     let request = Request::new(device)?;
-    let mut words = channels(&request)?;
+    let mut words = read_channels(&request)?;
     (words[0], words[5], words[6]) = (ETHTOOL_SCHANNELS, queues.receive, queues.send);
     request.ioctl_command("set the queues of", &mut words)
 }
 
-fn channels(request: &Request<'_>) -> Result<[u32; CHANNELS_WORDS], Error> {
+fn read_channels(request: &Request<'_>) -> Result<[u32; CHANNELS_WORDS], Error> {
     let mut words = [0; CHANNELS_WORDS];
     words[0] = ETHTOOL_GCHANNELS;
     request.ioctl_command("count the queues of", &mut words)?;
@@ -233,17 +233,17 @@ impl<'a> Request<'a> {
     }
 
     /// The names of all features this kernel knows, by bit; some bits have an empty name.
-    fn names(&self) -> Result<Vec<String>, Error> {
+    fn feature_names(&self) -> Result<Vec<String>, Error> {
         // `struct ethtool_sset_info`: command, reserved word, 64-bit mask of string sets (two words in host order), string count.
         let mask: [u32; 2] = zerocopy::transmute!(1_u64 << ETH_SS_FEATURES);
         let mut info = [ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0];
         self.ioctl_command("count the features of", &mut info)?;
         let feature_count = info[4].min(MAX_FEATURES);
         // `struct ethtool_gstrings`: command, string set, string count, and then the strings.
-        let mut words = vec![0; 3 + feature_count as usize * (STRING_BYTES / 4)];
+        let mut words = vec![0; 3 + feature_count as usize * (ETH_GSTRING_LEN / 4)];
         words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, feature_count]);
         self.ioctl_command("read the feature names of", &mut words)?;
-        Ok(words[3..].as_bytes().chunks_exact(STRING_BYTES).map(decode_name).collect())
+        Ok(words[3..].as_bytes().chunks_exact(ETH_GSTRING_LEN).map(decode_name).collect())
     }
 
     /// Runs a command. The kernel writes its result into `words`.
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn offloads_can_be_disabled_and_enabled() {
         TempNetns::new().with_netlink(|netlink| {
-            netlink.add_pair();
+            netlink.add_veth_pair();
             let sample = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
             assert_eq!(active("a0", &sample).unwrap(), sample);
             set_offloads("a0", false).unwrap();
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn vlan_offloads_can_be_disabled_on_one_veth_end() {
         TempNetns::new().with_netlink(|netlink| {
-            netlink.add_pair();
+            netlink.add_veth_pair();
             for names in [TAG_INSERTION, TAG_STRIPPING] {
                 assert_eq!(active("a0", &names).unwrap(), names);
                 switch("a0", &names, false).unwrap();
@@ -313,7 +313,7 @@ mod tests {
             let counts = Queues { receive: 2, send: 1 };
             set_queues("a0", counts).unwrap();
             assert_eq!(queues("a0").unwrap(), Some(counts));
-            assert_eq!(netlink.existing("a0").rx_queues, 3);
+            assert_eq!(netlink.expect_link("a0").rx_queues, 3);
             assert!(set_queues("a0", Queues { receive: 4, send: 1 }).is_err());
             assert_eq!(queues("lo").unwrap(), None);
         });
@@ -324,7 +324,7 @@ mod tests {
         let error = features("nosuch0").unwrap_err();
         assert!(error.to_string().contains("nosuch0: No such device"), "{error}");
         assert!(matches!(features("sixteen-bytes-no"), Err(Error::BadName(_))));
-        let unknown = set_features("lo", &[("tx-telepathy", true)]).unwrap_err();
-        assert!(matches!(unknown, Error::UnknownFeature(name) if name == "tx-telepathy"));
+        let unknown_error = set_features("lo", &[("tx-telepathy", true)]).unwrap_err();
+        assert!(matches!(unknown_error, Error::UnknownFeature(name) if name == "tx-telepathy"));
     }
 }

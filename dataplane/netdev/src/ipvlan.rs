@@ -48,14 +48,14 @@ pub fn attach(
 
 impl Station {
     fn entries(&self, parent: MacAddr) -> impl Iterator<Item = (Key, [u8; 6])> {
-        let inbound = self.addresses.iter().map(|address| match address {
-            IpAddr::V4(address) => (self.key(address.octets()), self.mac.0),
-            IpAddr::V6(address) => (self.key(address.octets()), self.mac.0),
+        let ingress_entries = self.addresses.iter().map(|address| match address {
+            IpAddr::V4(address) => (self.map_key(address.octets()), self.mac.0),
+            IpAddr::V6(address) => (self.map_key(address.octets()), self.mac.0),
         });
-        inbound.chain([(self.key(self.mac.0), parent.0)])
+        ingress_entries.chain([(self.map_key(self.mac.0), parent.0)])
     }
 
-    fn key<const N: usize>(&self, bytes: [u8; N]) -> Key {
+    fn map_key<const N: usize>(&self, bytes: [u8; N]) -> Key {
         let mut address = [0; 16];
         address[..N].copy_from_slice(&bytes);
         let address_length = u16::try_from(N).unwrap_or_default();
@@ -73,8 +73,8 @@ mod tests {
     fn ipvlan_tc_programs_load_and_attach() {
         let namespace = TempNetns::new();
         let mut netlink = namespace.netns.run(Netlink::open).unwrap().unwrap();
-        netlink.add_pair();
-        let parent = netlink.existing("a0");
+        netlink.add_veth_pair();
+        let parent = netlink.expect_link("a0");
         let addresses = vec![[192, 0, 2, 67].into()];
         let station = Station { vlan: None, mac: MacAddr([2, 0, 0, 0, 0, 67]), addresses };
         attach(&mut netlink, &parent, 2, &[station]).unwrap();

@@ -12,10 +12,10 @@ use crate::bpf::Object;
 /// The maximum number of macvlan devices per parent that receive the endpoints' multicast.
 pub const MAX_DEVICES: u16 = 64;
 
-static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/macvlan.o");
+static BPF_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/macvlan.o");
 
 /// The BPF map value that marks a MAC address as one of heddle's. Other entries hold a macvlan device's index.
-const HEDDLE_MAC: u32 = 0;
+const HEDDLE_MAC_MARK: u32 = 0;
 
 #[derive(IntoBytes, Immutable)]
 #[repr(C)]
@@ -33,7 +33,7 @@ pub fn attach(
     macs: &[MacAddr],
     devices: &[(u32, MacAddr)],
 ) -> Result<(), Error> {
-    let mac_entries = macs.iter().map(|mac| (HEDDLE_MAC, *mac)).chain(devices.iter().copied());
+    let mac_entries = macs.iter().map(|mac| (HEDDLE_MAC_MARK, *mac)).chain(devices.iter().copied());
     let mac_entries =
         mac_entries.map(|(owner, mac)| (Key { mac: mac.0, device_list_position: 0 }, owner));
     let device_entries = (1..=MAX_DEVICES).zip(devices);
@@ -41,6 +41,6 @@ pub fn attach(
         (Key { mac: [0; 6], device_list_position }, *index)
     });
     let entries: Vec<_> = mac_entries.chain(device_entries).collect();
-    let object = Object::with_entries(OBJECT, &entries)?;
+    let object = Object::with_entries(BPF_OBJECT, &entries)?;
     super::tc::attach(netlink, parent, handle, &object, ["heddle_macvlan", "heddle_no_echo"])
 }

@@ -22,7 +22,7 @@ pub use crate::netns_handle::Netns;
 /// The directory of named namespaces, as in iproute2.
 pub const RUN_DIR: &str = "/run/netns";
 
-const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
+const THREAD_NS_PATH: &str = "/proc/thread-self/ns/net";
 
 /// The file system type of namespace files (`linux/magic.h`, `NSFS_MAGIC`).
 const NSFS_MAGIC: u64 = 0x6e73_6673;
@@ -78,8 +78,8 @@ impl Netns {
     pub fn open(name_or_path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path_of(name_or_path);
         let file = fs::File::open(&path).map_err(os_error("open", &path))?;
-        let kind = fstatfs(&file).map_err(os_error("inspect", &path))?;
-        if u64::try_from(kind.f_type) != Ok(NSFS_MAGIC) {
+        let fs_stat = fstatfs(&file).map_err(os_error("inspect", &path))?;
+        if u64::try_from(fs_stat.f_type) != Ok(NSFS_MAGIC) {
             return Err(Error::NotNamespace(path));
         }
         Ok(Self { fd: file.into(), path })
@@ -87,7 +87,7 @@ impl Netns {
 
     /// Opens the namespace of the calling thread.
     pub fn current() -> Result<Self, Error> {
-        Self::open(THREAD_NETNS)
+        Self::open(THREAD_NS_PATH)
     }
 
     /// Creates a named namespace, as `ip netns add` does, and brings up its `lo`.
@@ -103,13 +103,13 @@ impl Netns {
         share_run_dir().map_err(os_error("prepare the directory of", &path))?;
         let mount_point = OpenOptions::new().write(true).create_new(true).mode(0o444).open(&path);
         mount_point.map_err(os_error("create", &path))?;
-        let bind = || {
-            isolated(|| mount_bind(THREAD_NETNS, &path))?.map_err(os_error("create", &path))?;
+        let bind_mount = || {
+            isolated(|| mount_bind(THREAD_NS_PATH, &path))?.map_err(os_error("create", &path))?;
             let namespace = Self::open(&path)?;
             namespace.set_loopback_up().map(|()| namespace)
         };
         // The clean-up is best effort; the first error is reported.
-        bind().inspect_err(|_| drop(Self::remove(name)))
+        bind_mount().inspect_err(|_| drop(Self::remove(name)))
     }
 
     /// Removes a namespace's name, as `ip netns delete` does. The namespace is destroyed when no
@@ -208,11 +208,11 @@ fn share_run_dir() -> io::Result<()> {
 /// # Errors
 /// [`Error::Refused`] without `CAP_SYS_ADMIN`, or if the thread can't be started.
 pub fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
-    run_on_new_thread(Path::new(THREAD_NETNS), || {
+    run_on_new_thread(Path::new(THREAD_NS_PATH), || {
         // SAFETY: the file table stays shared, only the network namespace of this thread
         // changes, and the thread ends with this closure.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }
-            .map_err(os_error("create", Path::new(THREAD_NETNS)))?;
+            .map_err(os_error("create", Path::new(THREAD_NS_PATH)))?;
         Ok(work())
     })
 }
@@ -277,8 +277,8 @@ mod tests {
         }
         assert!(matches!(Netns::open("/proc/self/status"), Err(Error::NotNamespace(_))));
         let namespace = TempNetns::new();
-        let duplicate = Netns::create(&namespace.name).unwrap_err();
-        assert!(matches!(duplicate, Error::Refused { source, .. }
+        let exists_error = Netns::create(&namespace.name).unwrap_err();
+        assert!(matches!(exists_error, Error::Refused { source, .. }
             if source.kind() == io::ErrorKind::AlreadyExists));
         assert_eq!(namespace.netns.identity().unwrap(), identity_of(&namespace.name).unwrap());
     }

@@ -14,7 +14,7 @@ use wire::protocol::{TCP, UDP};
 use super::netns::Netns;
 use crate::bpf::{self, Object};
 
-static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/lookup.o");
+static BPF_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/lookup.o");
 
 /// An attached program. The kernel removes it when this value is dropped or the process ends.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Redirect {
         let (ip, port) = (u32::from_ne_bytes(address.ip().octets()), address.port().into());
         let sockets = [(UDP, udp), (TCP, tcp)]
             .map(|(protocol, socket)| ([ip, port, protocol.into()], socket.as_raw_fd()));
-        let program = Object::with_entries(OBJECT, &sockets)?.load("heddle_lookup", &[]);
+        let program = Object::with_entries(BPF_OBJECT, &sockets)?.load("heddle_lookup", &[]);
         let program = program.map_err(|error| error.source)?;
         Ok(Self { _link: bpf::link_sk_lookup(program.as_fd(), netns.as_fd())? })
     }

@@ -17,8 +17,8 @@ pub(crate) struct TempNetns {
 
 impl TempNetns {
     pub(crate) fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("hdltest-{}-{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let name = format!("hdltest-{}-{}", process::id(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
         Self { netns: Netns::create(&name).unwrap(), name }
     }
 
@@ -43,18 +43,18 @@ impl Drop for TempNetns {
 }
 
 impl Netlink {
-    pub(crate) fn existing(&mut self, name: &str) -> Link {
+    pub(crate) fn expect_link(&mut self, name: &str) -> Link {
         self.link(name).unwrap().unwrap()
     }
 
     /// Adds the veth pair `a0` and `b0`. Returns the index of `a0`.
-    pub(crate) fn add_pair(&mut self) -> u32 {
+    pub(crate) fn add_veth_pair(&mut self) -> u32 {
         self.add_veth("a0", "b0", 1, None).unwrap();
-        self.existing("a0").index
+        self.expect_link("a0").index
     }
 
     pub(crate) fn add_running_pair(&mut self) -> u32 {
-        let [near, far] = [self.add_pair(), self.existing("b0").index];
+        let [near, far] = [self.add_veth_pair(), self.expect_link("b0").index];
         self.set_up(near).unwrap();
         self.set_up(far).unwrap();
         near
@@ -62,7 +62,7 @@ impl Netlink {
 }
 
 /// A namespace with a veth pair, whose end `a0` is on `192.0.2.0/24` and `2001:db8::/64`.
-pub(crate) fn host() -> (TempNetns, u32) {
+pub(crate) fn host_with_veth() -> (TempNetns, u32) {
     let namespace = TempNetns::new();
     let index = namespace.with_netlink(Netlink::add_running_pair);
     namespace.ip("address add 192.0.2.1/24 dev a0");

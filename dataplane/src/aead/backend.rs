@@ -8,7 +8,7 @@ use super::known_answers::VECTORS;
 use super::vaes;
 use super::{Cipher, ICV_LENGTH, Key, Nonce, aws_lc};
 
-static CHOSEN: OnceLock<Backend> = OnceLock::new();
+static CHOSEN_BACKEND: OnceLock<Backend> = OnceLock::new();
 
 /// An implementation of the AEAD ciphers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -45,12 +45,12 @@ impl Backend {
     /// The back-end for new keys: the first [usable](Self::usable) one. The first call runs the
     /// self-test, which takes less than a millisecond.
     pub fn chosen() -> Self {
-        *CHOSEN.get_or_init(|| Self::usable().next().unwrap_or(Self::AwsLc))
+        *CHOSEN_BACKEND.get_or_init(|| Self::usable().next().unwrap_or(Self::AwsLc))
     }
 
     /// Selects AWS-LC as the AEAD implementation of this process, unless one has been [chosen](Self::chosen) already.
     pub fn choose_aws_lc() {
-        CHOSEN.get_or_init(|| Self::AwsLc);
+        CHOSEN_BACKEND.get_or_init(|| Self::AwsLc);
     }
 
     fn is_supported(self) -> bool {

@@ -32,8 +32,8 @@ const BLOCK_LEN: usize = 16;
 /// Two blocks, which one register holds.
 type BlockPair = [u8; 2 * BLOCK_LEN];
 /// The number of AES block pairs that are hashed per GHASH reduction.
-const GROUP_PAIRS: usize = 8;
-type BlockGroup = [BlockPair; GROUP_PAIRS];
+const PAIRS_PER_GROUP: usize = 8;
+type BlockGroup = [BlockPair; PAIRS_PER_GROUP];
 
 /// An expanded key, on the heap so that no copy stays behind when its owner moves.
 /// Prefetching it gains nothing, even with 2,000 SAs. On Zen 3 this module is faster than Intel's
@@ -65,12 +65,12 @@ impl ExpandedKey {
 impl AeadOperations for ExpandedKey {
     fn seal(&self, nonce: Nonce, aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH] {
         // SAFETY: a key exists only if the processor has these instructions.
-        unsafe { self.0.process::<true>(nonce, aad, text) }
+        unsafe { self.0.crypt::<true>(nonce, aad, text) }
     }
 
     fn open(&self, nonce: Nonce, aad: &[u8], text: &mut [u8], icv: &[u8; ICV_LENGTH]) -> bool {
         // SAFETY: as in `seal`.
-        is_same_icv(unsafe { self.0.process::<false>(nonce, aad, text) }, *icv)
+        is_same_icv(unsafe { self.0.crypt::<false>(nonce, aad, text) }, *icv)
     }
 }
 
@@ -78,12 +78,12 @@ impl KeySchedule {
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn expand(&mut self, key: &[u8]) {
         self.aes.expand(key);
-        self.powers.fill(_mm_shuffle_epi8(self.aes.encrypt(ZERO), REVERSE));
+        self.powers.precompute(_mm_shuffle_epi8(self.aes.encrypt(ZERO), BYTE_SWAP));
     }
 
     /// Encrypts or decrypts in place, and returns the computed ICV (NIST SP 800-38D, 7).
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn process<const SEAL: bool>(
+    fn crypt<const SEAL: bool>(
         &self,
         nonce: Nonce,
         aad: &[u8],
@@ -91,19 +91,19 @@ impl KeySchedule {
     ) -> [u8; ICV_LENGTH] {
         let words: [u32; 3] = transmute!(nonce);
         let [a, b, c] = words.map(u64::from);
-        let counter0 = block(a | b << 32, c | 1 << 32);
-        let mask = self.aes.encrypt(_mm_shuffle_epi8(counter0, COUNTER_BYTE_SWAP));
+        let counter0 = make_block(a | b << 32, c | 1 << 32);
+        let tag_mask = self.aes.encrypt(_mm_shuffle_epi8(counter0, COUNTER_BYTE_SWAP));
         let mut counter =
             _mm256_add_epi32(_mm256_broadcastsi128_si256(counter0), INITIAL_COUNTER_DELTA);
-        let lengths = block(8 * text.len() as u64, 8 * aad.len() as u64);
+        let length_block = make_block(8 * text.len() as u64, 8 * aad.len() as u64);
         // Load the last block before the text is overwritten in place.
         let last_bytes = last_block(text);
 
         let mut hash = hash_aad(aad, self.powers.first());
         let (pairs, tail) = text.as_chunks_mut();
         let (groups, pairs): (&mut [BlockGroup], _) = pairs.as_chunks_mut();
-        let blocks = 2 * pairs.len() + tail.len().div_ceil(BLOCK_LEN);
-        let mut power_index = HashKeyPowers::H1_INDEX - blocks;
+        let block_count = 2 * pairs.len() + tail.len().div_ceil(BLOCK_LEN);
+        let mut power_index = HashKeyPowers::H1_INDEX - block_count;
         // The AAD hash still needs one multiplication by the hash key, which is merged with the first one for the ciphertext.
         let mut hash_power_index = power_index - 1;
         if !groups.is_empty() {
@@ -119,7 +119,7 @@ impl KeySchedule {
                 Some(hashed) => {
                     let (mut sum, group) = (Sum::ZERO, &groups[hashed]);
                     let hash_pair = |step| schedule.hash_pair(&mut sum, hash, group, step);
-                    let stream = schedule.encrypt_pairs::<GROUP_PAIRS>(&mut counter, hash_pair);
+                    let stream = schedule.encrypt_pairs::<PAIRS_PER_GROUP>(&mut counter, hash_pair);
                     hash = sum.reduce();
                     stream
                 }
@@ -129,39 +129,39 @@ impl KeySchedule {
                 xor_key_stream::<SEAL>(pair, key);
             }
         }
-        let count = blocks.div_ceil(2);
+        let pair_count = block_count.div_ceil(2);
         let stream = match groups {
             [.., group] if SEAL => {
                 let mut sum = Sum::ZERO;
                 let hash_pair = |step| self.hash_pair(&mut sum, hash, group, step);
-                let stream = self.stream(&mut counter, count, hash_pair);
+                let stream = self.key_stream(&mut counter, pair_count, hash_pair);
                 hash = sum.reduce();
                 stream
             }
-            _ => self.stream(&mut counter, count, |_| ()),
+            _ => self.key_stream(&mut counter, pair_count, |_| ()),
         };
 
         let mut sum = Sum::ZERO;
-        let hash_and_lengths = _mm256_set_m128i(lengths, hash);
+        let hash_and_lengths = _mm256_set_m128i(length_block, hash);
         sum.add(hash_and_lengths, &self.powers, [hash_power_index, HashKeyPowers::H1_INDEX]);
         for (pair, key) in pairs.iter_mut().zip(&stream) {
             let ciphertext = xor_key_stream::<SEAL>(pair, *key);
             sum.add(
-                _mm256_shuffle_epi8(ciphertext, REVERSE_PAIR),
+                _mm256_shuffle_epi8(ciphertext, BYTE_SWAP_PAIR),
                 &self.powers,
                 [power_index, power_index + 1],
             );
             power_index += 2;
         }
         if !tail.is_empty() {
-            let ciphertext = xor_key_stream_tail::<SEAL>(tail, last_bytes, stream[count - 1]);
+            let ciphertext = xor_key_stream_tail::<SEAL>(tail, last_bytes, stream[pair_count - 1]);
             sum.add(
-                _mm256_shuffle_epi8(ciphertext, REVERSE_PAIR),
+                _mm256_shuffle_epi8(ciphertext, BYTE_SWAP_PAIR),
                 &self.powers,
                 [power_index, power_index + 1],
             );
         }
-        transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), REVERSE), mask))
+        transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), BYTE_SWAP), tag_mask))
     }
 
     /// Adds one block pair of a 16-block group to the GHASH sum. The first pair is added last, because it depends on the
@@ -169,12 +169,12 @@ impl KeySchedule {
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn hash_pair(&self, sum: &mut Sum, hash: __m128i, ciphertext: &BlockGroup, step: usize) {
-        let index = (step + 1) % GROUP_PAIRS;
-        let mut blocks = _mm256_shuffle_epi8(transmute!(ciphertext[index]), REVERSE_PAIR);
+        let index = (step + 1) % PAIRS_PER_GROUP;
+        let mut blocks = _mm256_shuffle_epi8(transmute!(ciphertext[index]), BYTE_SWAP_PAIR);
         if index == 0 {
             blocks = _mm256_xor_si256(blocks, _mm256_set_m128i(ZERO, hash));
         }
-        let power_index = HashKeyPowers::H1_INDEX + 1 - 2 * (GROUP_PAIRS - index);
+        let power_index = HashKeyPowers::H1_INDEX + 1 - 2 * (PAIRS_PER_GROUP - index);
         sum.add(blocks, &self.powers, [power_index, power_index + 1]);
     }
 
@@ -182,13 +182,13 @@ impl KeySchedule {
     /// AES rounds, so that GHASH can overlap with them.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn stream(
+    fn key_stream(
         &self,
         counter: &mut __m256i,
         count: usize,
         interleaved: impl FnMut(usize),
-    ) -> [__m256i; GROUP_PAIRS] {
-        let mut stream = [ZERO_PAIR; GROUP_PAIRS];
+    ) -> [__m256i; PAIRS_PER_GROUP] {
+        let mut stream = [ZERO_PAIR; PAIRS_PER_GROUP];
         match count {
             0..=2 => stream[..2].copy_from_slice(&self.encrypt_pairs::<2>(counter, interleaved)),
             3..=4 => stream[..4].copy_from_slice(&self.encrypt_pairs::<4>(counter, interleaved)),
@@ -215,7 +215,7 @@ impl KeySchedule {
         let current = base(*counter);
         *counter = _mm256_add_epi32(*counter, GROUP_INCREMENT);
         for (index, pair) in pairs.iter_mut().enumerate() {
-            *pair = if index + 1 < GROUP_PAIRS {
+            *pair = if index + 1 < PAIRS_PER_GROUP {
                 _mm256_xor_si256(current, COUNTER_OFFSETS[index])
             } else {
                 base(*counter)
@@ -231,7 +231,7 @@ impl KeySchedule {
             )*};
         }
         rounds!(0 1 2 3 4 5 6 7);
-        for round in GROUP_PAIRS + 1..self.aes.rounds {
+        for round in PAIRS_PER_GROUP + 1..self.aes.rounds {
             for pair in &mut pairs {
                 *pair = _mm256_aesenc_epi128(*pair, key(round));
             }
@@ -268,8 +268,8 @@ fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
         }
         // Loads the AAD in words of the size in which the caller stored it, so that store forwarding works: see `Key::nonce`.
         let aad_block = match bytes.split_first_chunk() {
-            Some((high, low)) => block(load_left_aligned(low), u64::from_be_bytes(*high)),
-            None => block(0, load_left_aligned(bytes)),
+            Some((high, low)) => make_block(load_left_aligned(low), u64::from_be_bytes(*high)),
+            None => make_block(0, load_left_aligned(bytes)),
         };
         hash = _mm_xor_si128(hash, aad_block);
     }
@@ -314,8 +314,8 @@ fn xor_key_stream_tail<const SEAL: bool>(
     });
     let input = _mm_shuffle_epi8(last_bytes, tail_shuffle(tail.len()));
     let output = _mm_xor_si128(input, key);
-    write(tail, transmute!(output));
-    let tail_block = if SEAL { _mm_and_si128(output, mask(tail.len())) } else { input };
+    write_tail(tail, transmute!(output));
+    let tail_block = if SEAL { _mm_and_si128(output, prefix_mask(tail.len())) } else { input };
     match low_block {
         Some(low_block) => _mm256_set_m128i(tail_block, low_block),
         None => _mm256_set_m128i(ZERO, tail_block),
@@ -327,25 +327,25 @@ fn xor_key_stream_tail<const SEAL: bool>(
 fn tail_shuffle(length: usize) -> __m128i {
     const INDICES: [[u8; BLOCK_LEN]; 2] =
         [[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15], [0x80; BLOCK_LEN]];
-    window(&INDICES, length)
+    straddling_block(&INDICES, length)
 }
 
 /// A mask of the first `length` bytes.
 #[inline(always)]
-fn mask(length: usize) -> __m128i {
-    window(&[[0xff; BLOCK_LEN], [0; BLOCK_LEN]], length)
+fn prefix_mask(length: usize) -> __m128i {
+    straddling_block(&[[0xff; BLOCK_LEN], [0; BLOCK_LEN]], length)
 }
 
 /// Loads 16 bytes that straddle two blocks: the last `length` bytes of the first, followed by the start of the second.
 #[inline(always)]
-fn window(blocks: &[[u8; BLOCK_LEN]; 2], length: usize) -> __m128i {
+fn straddling_block(blocks: &[[u8; BLOCK_LEN]; 2], length: usize) -> __m128i {
     let window = blocks.as_flattened()[BLOCK_LEN - length..].first_chunk();
     window.map_or(ZERO, |window: &[u8; BLOCK_LEN]| transmute!(*window))
 }
 
 /// Stores the first `target.len()` bytes of `bytes`, fewer than 16, using only fixed-size stores.
 #[inline(always)]
-fn write(mut target: &mut [u8], mut bytes: u128) {
+fn write_tail(mut target: &mut [u8], mut bytes: u128) {
     for length in [8, 4, 2, 1] {
         if target.len() & length != 0 {
             let (piece, rest) = target.split_at_mut(length);
@@ -382,15 +382,15 @@ fn load_left_aligned(bytes: &[u8]) -> u64 {
 
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn block(low: u64, high: u64) -> __m128i {
+fn make_block(low: u64, high: u64) -> __m128i {
     _mm_set_epi64x(high.cast_signed(), low.cast_signed())
 }
 
 const ZERO: __m128i = transmute!([0_u64; 2]);
 const ZERO_PAIR: __m256i = transmute!([ZERO; 2]);
 /// Shuffle masks that reverse the bytes of a block, or of the counter at its end.
-const REVERSE: __m128i = transmute!([15_u8, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0]);
-const REVERSE_PAIR: __m256i = transmute!([REVERSE; 2]);
+const BYTE_SWAP: __m128i = transmute!([15_u8, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0]);
+const BYTE_SWAP_PAIR: __m256i = transmute!([BYTE_SWAP; 2]);
 const COUNTER_BYTE_SWAP: __m128i =
     transmute!([0_u8, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 14, 13, 12]);
 const COUNTER_BYTE_SWAP_PAIR: __m256i = transmute!([COUNTER_BYTE_SWAP; 2]);
@@ -398,7 +398,7 @@ const COUNTER_BYTE_SWAP_PAIR: __m256i = transmute!([COUNTER_BYTE_SWAP; 2]);
 const INITIAL_COUNTER_DELTA: __m256i = transmute!([0_i32, 0, 0, -1, 0, 0, 0, 0]);
 const GROUP_INCREMENT: __m256i = transmute!([0_u32, 0, 0, 16, 0, 0, 0, 16]);
 /// The counter offsets 2, 4, … 14 of a group's block pairs, in the last byte of both blocks.
-const COUNTER_OFFSETS: [__m256i; GROUP_PAIRS - 1] = {
+const COUNTER_OFFSETS: [__m256i; PAIRS_PER_GROUP - 1] = {
     let (mut offsets, mut index) = ([ZERO_PAIR; _], 0);
     while index < offsets.len() {
         offsets[index] = transmute!([(2 * index as u128 + 2) << 120; 2]);

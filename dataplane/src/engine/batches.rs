@@ -23,7 +23,7 @@ impl<P: Pipeline> Engine<P> {
         now: Nanos,
     ) -> ReceiveStatus {
         if self.splits_gro_batches(port)
-            && let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+            && let Some(Some(PortState { counters, tx_target: Target::Queue(queue) })) =
                 self.port_states.get_mut(port.index())
             && queue.mirror.is_none()
         {
@@ -44,8 +44,8 @@ impl<P: Pipeline> Engine<P> {
         let mut split_packets = std::mem::take(&mut self.split_packets);
         if let Some(Some(PortState { counters, .. })) = self.port_states.get(port.index()) {
             counters.rx_bytes.add(total_bytes(packets));
-            let dropped = |reason| counters.count_lost(reason, 1);
-            self.pipeline.open_batches(packets, &mut split_packets, &mut self.pool, dropped);
+            let count_drop = |reason| counters.count_lost(reason, 1);
+            self.pipeline.open_batches(packets, &mut split_packets, &mut self.pool, count_drop);
             counters.rx_packets.add(split_packets.len() as u64);
         }
         // The pipeline processes one ingress port at a time, so group by port: the tunnel for decrypted packets, the underlay for others.
@@ -70,13 +70,13 @@ impl<P: Pipeline> Engine<P> {
         packet: &Packet,
         plan: &Segmentation,
     ) -> usize {
-        let Some(Some(PortState { placement: Target::Through(underlay), .. })) =
+        let Some(Some(PortState { tx_target: Target::Through(underlay), .. })) =
             self.port_states.get(egress.port.index())
         else {
             return 0;
         };
         let underlay = *underlay;
-        let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+        let Some(Some(PortState { counters, tx_target: Target::Queue(queue) })) =
             self.port_states.get_mut(underlay.index())
         else {
             return 0;
@@ -93,12 +93,12 @@ impl<P: Pipeline> Engine<P> {
                 self.pool.give(batch.into_frame());
                 break;
             }
-            if queue.transmit.len() == BATCH {
+            if queue.tx_packets.len() == BATCH {
                 queue.flush(&mut self.pool, counters);
             }
             queue.extra_datagrams += count as u64 - 1;
-            queue.bytes += (batch.len() + (count - 1) * Batch::headers_len(&batch)) as u64;
-            queue.push(batch, underlay, &mut self.dirty);
+            queue.tx_bytes += (batch.len() + (count - 1) * Batch::headers_len(&batch)) as u64;
+            queue.push(batch, underlay, &mut self.dirty_ports);
             sent += count;
         }
         let bytes = if sent == plan.count() { plan.total_len() } else { sent * plan.segment_len() };

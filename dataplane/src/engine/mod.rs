@@ -57,7 +57,7 @@ pub struct Engine<P> {
     pool: Pool,
     port_states: Vec<Option<PortState>>,
     /// Ports that have packets waiting for transmission.
-    dirty: Vec<PortId>,
+    dirty_ports: Vec<PortId>,
     rings: Rings,
     /// The underlay port, if there are tunnels.
     underlay: Option<PortId>,
@@ -77,7 +77,7 @@ impl<P: Pipeline> Engine<P> {
             pipeline,
             pool,
             port_states: Vec::new(),
-            dirty: Vec::with_capacity(BATCH),
+            dirty_ports: Vec::with_capacity(BATCH),
             rings,
             underlay: None,
             verdicts: Vec::with_capacity(BATCH),
@@ -94,7 +94,7 @@ impl<P: Pipeline> Engine<P> {
         if let Placement::Through(underlay) = placement {
             self.underlay = Some(underlay);
         }
-        self.port_states[port.index()] = Some(PortState { counters, placement: placement.into() });
+        self.port_states[port.index()] = Some(PortState { counters, tx_target: placement.into() });
     }
 
     /// Flushes and detaches a port, and returns this worker's queue of it. A thread that may block
@@ -104,7 +104,7 @@ impl<P: Pipeline> Engine<P> {
         self.flush();
         let packets = self.rings.held.extract_if(.., |packet| packet.in_port == port);
         packets.for_each(|packet| self.pool.give(packet.into_frame()));
-        match self.port_states.get_mut(port.index()).and_then(Option::take)?.placement {
+        match self.port_states.get_mut(port.index()).and_then(Option::take)?.tx_target {
             Target::Queue(queue) => Some(queue.port),
             Target::At(_) | Target::Host | Target::Through(_) => None,
         }
@@ -122,14 +122,14 @@ impl<P: Pipeline> Engine<P> {
     /// This worker's queue of a port.
     pub fn queue(&self, port: PortId) -> Option<&dyn Port> {
         match self.port_states.get(port.index())? {
-            Some(PortState { placement: Target::Queue(queue), .. }) => Some(&*queue.port),
+            Some(PortState { tx_target: Target::Queue(queue), .. }) => Some(&*queue.port),
             _ => None,
         }
     }
 
     fn queue_mut(&mut self, port: PortId) -> Option<&mut Queue> {
         match self.port_states.get_mut(port.index())? {
-            Some(PortState { placement: Target::Queue(queue), .. }) => Some(queue),
+            Some(PortState { tx_target: Target::Queue(queue), .. }) => Some(queue),
             _ => None,
         }
     }
@@ -153,7 +153,7 @@ impl<P: Pipeline> Engine<P> {
         now: Nanos,
     ) -> ReceiveStatus {
         match self.port_states.get_mut(port.index()) {
-            Some(Some(PortState { counters, placement: Target::Queue(queue) })) => {
+            Some(Some(PortState { counters, tx_target: Target::Queue(queue) })) => {
                 let status = queue.port.receive(&mut self.pool, batch, budget, now, counters);
                 if let Some(mirror) = &mut queue.mirror {
                     mirror.copy_matching(batch, &mut self.pool, counters);
@@ -172,7 +172,7 @@ impl<P: Pipeline> Engine<P> {
             counters.rx_packets.add(batch.len() as u64);
             counters.rx_bytes.add(total_bytes(batch));
         }
-        self.run(batch);
+        self.run_pipeline(batch);
     }
 
     /// Processes deferred packets and messages from other workers. Returns whether there were any.
@@ -194,7 +194,7 @@ impl<P: Pipeline> Engine<P> {
                     }
                 }
             }
-            self.run(batch);
+            self.run_pipeline(batch);
         }
         busy
     }
@@ -219,7 +219,7 @@ impl<P: Pipeline> Engine<P> {
                 held[..remaining].iter().take_while(|item| item.in_port == held[0].in_port).count();
             batch.extend(held.drain(..run_len));
             remaining -= run_len;
-            self.run(batch);
+            self.run_pipeline(batch);
         }
         true
     }
@@ -227,20 +227,20 @@ impl<P: Pipeline> Engine<P> {
     /// Transmits the pending packets of every port, and wakes the host stack if it got packets.
     #[inline]
     pub fn flush(&mut self) {
-        while let Some(port) = self.dirty.pop() {
-            if let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+        while let Some(port) = self.dirty_ports.pop() {
+            if let Some(Some(PortState { counters, tx_target: Target::Queue(queue) })) =
                 self.port_states.get_mut(port.index())
             {
-                queue.dirty = false;
+                queue.needs_flush = false;
                 queue.flush(&mut self.pool, counters);
             }
         }
-        self.rings.ring();
+        self.rings.wake_all();
         self.pipeline.flushed();
     }
 
     #[inline(always)]
-    fn run(&mut self, batch: &mut Vec<Packet>) {
+    fn run_pipeline(&mut self, batch: &mut Vec<Packet>) {
         if self.pipeline.tracing() {
             return self.run_traced(batch);
         }
@@ -250,7 +250,7 @@ impl<P: Pipeline> Engine<P> {
     /// Not inlined, so that the pipeline does not compete with its caller for registers.
     #[inline(never)]
     fn run_untraced(&mut self, batch: &mut Vec<Packet>, is_decrypted: bool) {
-        self.decide::<Untraced>(batch);
+        self.compute_verdicts::<Untraced>(batch);
         if is_decrypted {
             self.count_tunnel_rx(batch);
         }
@@ -262,7 +262,7 @@ impl<P: Pipeline> Engine<P> {
     #[inline(never)]
     fn run_traced(&mut self, batch: &mut Vec<Packet>) {
         drain_each(batch, |mut packet| {
-            self.decide::<Traced>(std::slice::from_mut(&mut packet));
+            self.compute_verdicts::<Traced>(std::slice::from_mut(&mut packet));
             let verdict = self.verdicts.pop().unwrap_or(Verdict::Drop(drops::NO_QUEUE));
             self.dispatch::<Traced>(verdict, packet);
         });
@@ -271,7 +271,7 @@ impl<P: Pipeline> Engine<P> {
     /// Gets the pipeline's verdicts, in chunks small enough for their prefetched cache lines to stay in L1. Packets are
     /// processed in place and moved once, after the verdict.
     #[inline(always)]
-    fn decide<T: Trace>(&mut self, batch: &mut [Packet]) {
+    fn compute_verdicts<T: Trace>(&mut self, batch: &mut [Packet]) {
         let in_port = batch.first().map(|packet| packet.in_port);
         for part in batch.chunks_mut(CHUNK_PACKETS) {
             self.pipeline.decide::<T>(part, &mut self.verdicts);
@@ -324,34 +324,34 @@ impl<P: Pipeline> Engine<P> {
     #[inline(never)]
     fn send_consecutive(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
         let tunnel = match self.port_states.get(egress.port.index()) {
-            Some(Some(PortState { placement: Target::Through(underlay), .. })) => Some(*underlay),
+            Some(Some(PortState { tx_target: Target::Through(underlay), .. })) => Some(*underlay),
             _ => None,
         };
         let port = tunnel.unwrap_or(egress.port);
-        let Some(Some(PortState { placement: Target::Queue(queue), .. })) =
+        let Some(Some(PortState { tx_target: Target::Queue(queue), .. })) =
             self.port_states.get_mut(port.index())
         else {
             return 0;
         };
         let accepted_offloads =
             if tunnel.is_some() { OffloadSet::NO_OFFLOADS } else { queue.accepted_offloads };
-        let run = &mut packets.rest()[..count.min(BATCH - queue.transmit.len())];
+        let run = &mut packets.remaining()[..count.min(BATCH - queue.tx_packets.len())];
         let count =
             run.iter().take_while(|packet| accepted_offloads.contains(packet.offload)).count();
         let emitted = self.pipeline.emit_run(egress, &mut run[..count]);
         if tunnel.is_some() {
             self.pipeline.complete(&mut run[..emitted.packets]);
         }
-        queue.bytes += total_bytes(&run[..emitted.packets]);
+        queue.tx_bytes += total_bytes(&run[..emitted.packets]);
         if emitted.packets > 0 {
-            queue.mark_dirty(port, &mut self.dirty);
+            queue.mark_dirty(port, &mut self.dirty_ports);
         }
-        packets.move_to(emitted.packets, &mut queue.transmit);
+        packets.move_to(emitted.packets, &mut queue.tx_packets);
         if tunnel.is_some() {
             self.count_tunnel_tx(egress.port, emitted.packets as u64, emitted.bytes);
         }
         let Some(verdict) = emitted.refused else { return emitted.packets };
-        packets.each(1, |packet| self.discard(reason_of(verdict), packet));
+        packets.each(1, |packet| self.discard(drop_reason(verdict), packet));
         emitted.packets + 1
     }
 
@@ -360,12 +360,12 @@ impl<P: Pipeline> Engine<P> {
         // Tests the most frequent verdict first: a jump table costs more.
         match verdict {
             Verdict::Forward(egress) => self.send::<T>(egress, packet),
-            other => self.dispatch_other::<T>(other, packet),
+            other => self.dispatch_rare::<T>(other, packet),
         }
     }
 
     #[inline(never)]
-    fn dispatch_other<T: Trace>(&mut self, verdict: Verdict, packet: Packet) {
+    fn dispatch_rare<T: Trace>(&mut self, verdict: Verdict, packet: Packet) {
         match verdict {
             Verdict::Forward(egress) | Verdict::Reply(egress) => self.send::<T>(egress, packet),
             Verdict::Flood(segment, list) => self.replicate::<T>((segment, list), packet),
@@ -378,16 +378,16 @@ impl<P: Pipeline> Engine<P> {
     /// Sends a packet on one port, with software offloads where the port needs them.
     #[inline(always)]
     fn send<T: Trace>(&mut self, egress: Egress, packet: Packet) {
-        if let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+        if let Some(Some(PortState { counters, tx_target: Target::Queue(queue) })) =
             self.port_states.get_mut(egress.port.index())
             && queue.accepted_offloads.contains(packet.offload)
         {
-            if queue.transmit.len() == BATCH {
+            if queue.tx_packets.len() == BATCH {
                 queue.flush(&mut self.pool, counters);
             }
-            let packet = queue.push(packet, egress.port, &mut self.dirty);
+            let packet = queue.push(packet, egress.port, &mut self.dirty_ports);
             let step = self.pipeline.emit::<T>(egress, packet);
-            queue.bytes += packet.len() as u64;
+            queue.tx_bytes += packet.len() as u64;
             if let ControlFlow::Break(verdict) = step {
                 self.drop_last_queued(egress.port, verdict);
             }
@@ -400,12 +400,12 @@ impl<P: Pipeline> Engine<P> {
     #[cold]
     #[inline(never)]
     fn drop_last_queued(&mut self, port: PortId, verdict: Verdict) {
-        if let Some(Some(PortState { placement: Target::Queue(queue), .. })) =
+        if let Some(Some(PortState { tx_target: Target::Queue(queue), .. })) =
             self.port_states.get_mut(port.index())
-            && let Some(packet) = queue.transmit.pop()
+            && let Some(packet) = queue.tx_packets.pop()
         {
-            queue.bytes -= packet.len() as u64;
-            self.discard(reason_of(verdict), packet);
+            queue.tx_bytes -= packet.len() as u64;
+            self.discard(drop_reason(verdict), packet);
         }
     }
 
@@ -415,35 +415,35 @@ impl<P: Pipeline> Engine<P> {
         let Some(Some(slot)) = self.port_states.get(egress.port.index()) else {
             return self.drop_and_report::<T>(drops::NO_QUEUE, packet);
         };
-        match slot.placement {
+        match slot.tx_target {
             Target::Queue(_) => self.offload_in_software::<T>(egress, packet),
             Target::At(worker) => {
                 self.hand_off::<T>(worker, WorkerMessage::Transmit(egress, packet))
             }
             Target::Host => self.punt::<T>(egress.port, packet),
-            Target::Through(port) => self.tunnel::<T>(port, egress, packet),
+            Target::Through(port) => self.send_tunnelled::<T>(port, egress, packet),
         }
     }
 
     /// Sends a tunnel's packet on the underlay port.
-    fn tunnel<T: Trace>(&mut self, underlay: PortId, egress: Egress, packet: Packet) {
+    fn send_tunnelled<T: Trace>(&mut self, underlay: PortId, egress: Egress, packet: Packet) {
         let Some(Some(slot)) = self.port_states.get_mut(underlay.index()) else {
             return self.drop_and_report::<T>(drops::NO_QUEUE, packet);
         };
-        match &mut slot.placement {
+        match &mut slot.tx_target {
             // The underlay device cannot checksum or segment the inner packet, so only packets without pending offloads are queued
             // directly.
             Target::Queue(queue) if OffloadSet::NO_OFFLOADS.contains(packet.offload) => {
-                if queue.transmit.len() == BATCH {
+                if queue.tx_packets.len() == BATCH {
                     queue.flush(&mut self.pool, &slot.counters);
                 }
                 let inner_len = packet.len() as u64;
-                let packet = queue.push(packet, underlay, &mut self.dirty);
+                let packet = queue.push(packet, underlay, &mut self.dirty_ports);
                 let step = self.pipeline.emit::<T>(egress, packet);
                 if step.is_continue() {
                     self.pipeline.complete(std::slice::from_mut(packet));
                 }
-                queue.bytes += packet.len() as u64;
+                queue.tx_bytes += packet.len() as u64;
                 match step {
                     ControlFlow::Break(verdict) => self.drop_last_queued(underlay, verdict),
                     ControlFlow::Continue(()) => self.count_tunnel_tx(egress.port, 1, inner_len),
@@ -521,7 +521,7 @@ fn total_bytes(packets: &[Packet]) -> u64 {
 }
 
 /// The drop reason in a verdict of the pipeline's egress processing.
-fn reason_of(verdict: Verdict) -> Reason {
+fn drop_reason(verdict: Verdict) -> Reason {
     match verdict {
         Verdict::Drop(reason) => reason,
         _ => drops::NO_QUEUE,

@@ -13,7 +13,7 @@ use crate::port::Port;
 /// A port's counters, and where this worker sends its packets.
 pub(super) struct PortState {
     pub(super) counters: Arc<PortCounters>,
-    pub(super) placement: Target,
+    pub(super) tx_target: Target,
 }
 
 /// Where the engine sends a port's packets: a [`Placement`], with a transmit buffer added for a local queue.
@@ -41,12 +41,12 @@ pub(super) struct Queue {
     pub(super) capabilities: Capabilities,
     /// The port's offload capabilities as a bit set, for a fast check per packet.
     pub(super) accepted_offloads: OffloadSet,
-    pub(super) transmit: Vec<Packet>,
+    pub(super) tx_packets: Vec<Packet>,
     /// The total length of the packets that wait for transmission. A UDP GSO batch counts its headers once per datagram.
-    pub(super) bytes: u64,
+    pub(super) tx_bytes: u64,
     /// The number of waiting datagrams minus the number of waiting packets. They differ because a UDP GSO batch is one packet.
     pub(super) extra_datagrams: u64,
-    pub(super) dirty: bool,
+    pub(super) needs_flush: bool,
     pub(super) mirror: Option<Box<QueueMirror>>,
 }
 
@@ -57,10 +57,10 @@ impl Queue {
             port,
             capabilities,
             accepted_offloads: OffloadSet::new(capabilities),
-            transmit: Vec::with_capacity(BATCH),
-            bytes: 0,
+            tx_packets: Vec::with_capacity(BATCH),
+            tx_bytes: 0,
             extra_datagrams: 0,
-            dirty: false,
+            needs_flush: false,
             mirror: None,
         }
     }
@@ -73,24 +73,24 @@ impl Queue {
         dirty: &mut Vec<PortId>,
     ) -> &mut Packet {
         self.mark_dirty(port, dirty);
-        self.transmit.push_mut(packet)
+        self.tx_packets.push_mut(packet)
     }
 
     #[inline(always)]
     pub(super) fn mark_dirty(&mut self, port: PortId, dirty: &mut Vec<PortId>) {
-        if !self.dirty {
-            self.dirty = true;
+        if !self.needs_flush {
+            self.needs_flush = true;
             dirty.push(port);
         }
     }
 
     pub(super) fn flush(&mut self, pool: &mut Pool, counters: &PortCounters) {
         if let Some(mirror) = &mut self.mirror {
-            mirror.copy_matching(&self.transmit, pool, counters);
+            mirror.copy_matching(&self.tx_packets, pool, counters);
         }
-        let packets = self.transmit.len() as u64 + std::mem::take(&mut self.extra_datagrams);
-        let bytes = std::mem::take(&mut self.bytes);
-        self.port.transmit(pool, &mut self.transmit).count(packets, bytes, counters);
+        let packets = self.tx_packets.len() as u64 + std::mem::take(&mut self.extra_datagrams);
+        let bytes = std::mem::take(&mut self.tx_bytes);
+        self.port.transmit(pool, &mut self.tx_packets).update_counters(packets, bytes, counters);
     }
 }
 

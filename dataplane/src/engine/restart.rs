@@ -72,14 +72,14 @@ impl<P: Pipeline> Engine<P> {
     pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, reclaim: Reclaim) {
         self.pool.take_over(ledger, reclaim);
         for slot in self.port_states.iter_mut().flatten() {
-            if let Target::Queue(queue) = &mut slot.placement {
+            if let Target::Queue(queue) = &mut slot.tx_target {
                 queue.port.resume(&mut self.pool, lent);
             }
         }
     }
 
     fn take_buffered_packets(&mut self, port: PortId, batch: &mut Vec<Packet>) -> bool {
-        if let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+        if let Some(Some(PortState { counters, tx_target: Target::Queue(queue) })) =
             self.port_states.get_mut(port.index())
         {
             queue.port.leftover(&mut self.pool, batch, BATCH, counters);

@@ -32,15 +32,15 @@ pub struct Punted {
 pub struct RingSender<T> {
     ring: Producer<T>,
     /// Wakes the consumer thread; `None` if the consumer polls, as in tests.
-    bell: Option<Arc<Bell>>,
+    doorbell: Option<Arc<Bell>>,
     /// Whether an item was pushed since the consumer was last woken.
     has_new_items: bool,
 }
 
 impl<T> RingSender<T> {
     /// A sender on `ring` to a thread that `bell` wakes.
-    pub fn new(ring: Producer<T>, bell: Option<Arc<Bell>>) -> Self {
-        Self { ring, bell, has_new_items: false }
+    pub fn new(ring: Producer<T>, doorbell: Option<Arc<Bell>>) -> Self {
+        Self { ring, doorbell, has_new_items: false }
     }
 
     /// Pushes an item.
@@ -61,7 +61,7 @@ impl<T> RingSender<T> {
     #[inline]
     pub fn ring(&mut self) {
         if std::mem::take(&mut self.has_new_items)
-            && let Some(bell) = &self.bell
+            && let Some(bell) = &self.doorbell
         {
             // A failed wake-up is ignored: the items stay in the ring until the next one.
             let _ = bell.ring();
@@ -110,7 +110,7 @@ impl Rings {
 
     /// Wakes every consumer that has new items.
     #[inline]
-    pub(super) fn ring(&mut self) {
+    pub(super) fn wake_all(&mut self) {
         self.to.iter_mut().flatten().for_each(RingSender::ring);
         self.host.iter_mut().for_each(RingSender::ring);
     }

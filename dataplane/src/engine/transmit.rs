@@ -39,15 +39,15 @@ impl<P: Pipeline> Engine<P> {
             Ok(plan) if plan.count() <= MAX_SEGMENTS => plan,
             _ => return self.drop_and_report::<T>(drops::BAD_OFFLOAD, packet),
         };
-        let finish =
+        let checksum_mode =
             if self.offloads_checksums(egress.port) { Finish::Partial } else { Finish::Complete };
         let count = plan.count();
         if let Some(counters) = self.counters(packet.in_port) {
             counters.segments.add(count.saturating_sub(1) as u64);
         }
-        let sent = if T::ON { 0 } else { self.send_batches(egress, &packet, &plan) };
+        let sent_count = if T::ON { 0 } else { self.send_batches(egress, &packet, &plan) };
         let mut group = std::mem::take(&mut self.segments);
-        for index in sent..count {
+        for index in sent_count..count {
             let (small, runs) = self.pool.free();
             if group.len() == SEGMENT_GROUP || small.min(runs) == 0 {
                 self.send_all::<T>(egress, &mut group);
@@ -63,7 +63,7 @@ impl<P: Pipeline> Engine<P> {
                 }
             };
             segment.layers = packet.layers;
-            match plan.write(index, packet.data(), segment.room(), finish) {
+            match plan.write(index, packet.data(), segment.room(), checksum_mode) {
                 Ok((len, offload)) if segment.set_len(len) => {
                     segment.offload = offload;
                     group.push(segment);
@@ -80,8 +80,8 @@ impl<P: Pipeline> Engine<P> {
     fn send_all<T: Trace>(&mut self, egress: Egress, packets: &mut Vec<Packet>) {
         let count = packets.len();
         let mut packets = Drain::new(packets);
-        let sent = if T::ON { 0 } else { self.send_consecutive(egress, &mut packets, count) };
-        packets.each(count - sent, |packet| self.send::<T>(egress, packet));
+        let sent_count = if T::ON { 0 } else { self.send_consecutive(egress, &mut packets, count) };
+        packets.each(count - sent_count, |packet| self.send::<T>(egress, packet));
     }
 
     /// Sends a copy to each egress of a flood list; the last one gets the original.
@@ -130,7 +130,7 @@ impl<P: Pipeline> Engine<P> {
     fn offloads_checksums(&self, port: PortId) -> bool {
         matches!(
             self.port_states.get(port.index()),
-            Some(Some(PortState { placement: Target::Queue(queue), .. })) if queue.capabilities.checksum
+            Some(Some(PortState { tx_target: Target::Queue(queue), .. })) if queue.capabilities.checksum
         )
     }
 }

@@ -131,7 +131,7 @@ impl Arena {
         (self.base.as_ptr().addr() as u64, self.geometry.bytes() as u64)
     }
 
-    pub(super) fn slots(&self) -> usize {
+    pub(super) fn slot_count(&self) -> usize {
         usize::from(self.geometry.owners) * (self.geometry.small + self.geometry.runs)
     }
 
@@ -146,19 +146,19 @@ impl Arena {
     #[inline(always)]
     pub(super) fn slot_at(&self, offset: usize) -> Option<usize> {
         let chunk = offset / SMALL_BYTES;
-        let small = self.small_slots();
-        if chunk < small {
+        let small_count = self.small_slot_count();
+        if chunk < small_count {
             return Some(chunk);
         }
-        let slot = small + (chunk - small) / (RUN_BYTES / SMALL_BYTES);
-        (slot < self.slots()).then_some(slot)
+        let slot = small_count + (chunk - small_count) / (RUN_BYTES / SMALL_BYTES);
+        (slot < self.slot_count()).then_some(slot)
     }
 
     /// The offset of a slot: the inverse of [`Arena::slot_at`].
     #[inline(always)]
-    pub(super) fn start_of(&self, slot: usize) -> usize {
-        let small = self.small_slots();
-        slot.min(small) * SMALL_BYTES + slot.saturating_sub(small) * RUN_BYTES
+    pub(super) fn slot_offset(&self, slot: usize) -> usize {
+        let small_count = self.small_slot_count();
+        slot.min(small_count) * SMALL_BYTES + slot.saturating_sub(small_count) * RUN_BYTES
     }
 
     /// Recreates the owning [`Frame`] of the buffer that contains `offset`.
@@ -167,35 +167,35 @@ impl Arena {
     /// `offset` lies in a slot of this arena, `tag` is [`Frame::tag`] of its earlier `Frame`, which no longer exists.
     #[inline(always)]
     pub(super) unsafe fn frame_at(&self, offset: usize, tag: u16) -> Frame {
-        let start = self.slot_at(offset).map_or(0, |slot| self.start_of(slot));
+        let start = self.slot_at(offset).map_or(0, |slot| self.slot_offset(slot));
         // SAFETY: a slot starts inside the mapping, on a chunk boundary; the caller guarantees the
         // rest.
-        unsafe { Frame::tagged(self.base.add(start), tag) }
+        unsafe { Frame::from_tag(self.base.add(start), tag) }
     }
 
     /// The index ranges of one pool's small buffers and of its large ones.
-    pub(super) fn slots_of(&self, owner: WorkerId) -> [Range<usize>; 2] {
+    pub(super) fn slot_ranges(&self, owner: WorkerId) -> [Range<usize>; 2] {
         let Geometry { small, runs, .. } = self.geometry;
         let range_of = |first: usize, count: usize| {
             let start = first + owner.index() * count;
             start..start + count
         };
-        [range_of(0, small), range_of(self.small_slots(), runs)]
+        [range_of(0, small), range_of(self.small_slot_count(), runs)]
     }
 
     /// Creates the owning [`Frame`] of a buffer in the pool of `owner`.
     ///
     /// # Safety
-    /// `slot` is one of [`Arena::slots_of`] that owner, and no `Frame` for it exists in this process.
-    pub(super) unsafe fn frame_of(&self, slot: usize, owner: WorkerId) -> Frame {
-        let size = if slot < self.small_slots() { Size::Small } else { Size::Run };
+    /// `slot` is one of [`Arena::slot_ranges`] that owner, and no `Frame` for it exists in this process.
+    pub(super) unsafe fn frame_for_slot(&self, slot: usize, owner: WorkerId) -> Frame {
+        let size = if slot < self.small_slot_count() { Size::Small } else { Size::Run };
         // SAFETY: a slot starts inside the mapping, on a chunk boundary; the caller guarantees the
         // rest.
-        unsafe { Frame::new(self.base.add(self.start_of(slot)), size, owner) }
+        unsafe { Frame::new(self.base.add(self.slot_offset(slot)), size, owner) }
     }
 
     #[inline(always)]
-    fn small_slots(&self) -> usize {
+    fn small_slot_count(&self) -> usize {
         usize::from(self.geometry.owners) * self.geometry.small
     }
 
@@ -243,14 +243,14 @@ impl Arena {
     /// Creates the one owning [`Frame`] of each small and each large buffer in the pool of `owner`.
     fn create_frames(&self, owner: WorkerId) -> (Vec<Frame>, Vec<Frame>) {
         // SAFETY: every slot has one owner, a memfd is zeroed, and `create_frames` runs once per owner.
-        let new_frame = |slot| unsafe { self.frame_of(slot, owner) };
-        self.slots_of(owner).map(|slots| slots.map(new_frame).collect()).into()
+        let new_frame = |slot| unsafe { self.frame_for_slot(slot, owner) };
+        self.slot_ranges(owner).map(|slots| slots.map(new_frame).collect()).into()
     }
 }
 
 impl Drop for Arena {
     fn drop(&mut self) {
-        if *self.slots_of_dropped_pools.get_mut() == self.slots() {
+        if *self.slots_of_dropped_pools.get_mut() == self.slot_count() {
             // SAFETY: every frame was free in a dropped pool, so no `Frame` for the range exists. An error would only
             // leave the range mapped.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped_bytes) };

@@ -29,7 +29,7 @@ impl<'b> Drain<'b> {
     }
 
     #[inline(always)]
-    pub(crate) fn rest(&mut self) -> &mut [Packet] {
+    pub(crate) fn remaining(&mut self) -> &mut [Packet] {
         self.0
     }
 
@@ -71,7 +71,7 @@ mod tests {
         let mut drain = Drain::new(&mut batch);
         drain.each(2, |packet| moved.push(packet));
         drain.move_to(4, &mut moved);
-        assert_eq!(drain.rest().len(), 1);
+        assert_eq!(drain.remaining().len(), 1);
         drain.move_to(1, &mut moved);
         let mut ports = Vec::new();
         drain_each(&mut moved, |packet| {

@@ -58,11 +58,11 @@ impl Frame {
     /// # Safety
     /// `start` is aligned to [`SMALL_BYTES`], begins `size.bytes()` initialised bytes that stay
     /// mapped while the frame lives, and no other frame exists for any of them.
-    pub(super) unsafe fn new(start: NonNull<u8>, size: Size, home: WorkerId) -> Self {
-        let class = if size == Size::Run { LARGE_SLOT_FLAG } else { 0 };
+    pub(super) unsafe fn new(start: NonNull<u8>, size: Size, owner: WorkerId) -> Self {
+        let size_flag = if size == Size::Run { LARGE_SLOT_FLAG } else { 0 };
         // SAFETY: the tag only sets bits below the alignment, so the address stays non-null.
         Self(unsafe {
-            NonNull::new_unchecked(start.as_ptr().map_addr(|a| a | home.index() | class))
+            NonNull::new_unchecked(start.as_ptr().map_addr(|a| a | owner.index() | size_flag))
         })
     }
 
@@ -71,7 +71,7 @@ impl Frame {
     /// # Safety
     /// As [`Frame::new`], and `tag` is the [`Frame::tag`] of an earlier handle of this buffer.
     #[inline(always)]
-    pub(super) unsafe fn tagged(start: NonNull<u8>, tag: u16) -> Self {
+    pub(super) unsafe fn from_tag(start: NonNull<u8>, tag: u16) -> Self {
         // SAFETY: the tag only sets bits below the alignment, so the address stays non-null.
         Self(unsafe { NonNull::new_unchecked(start.as_ptr().map_addr(|a| a | usize::from(tag))) })
     }
@@ -122,7 +122,7 @@ impl Frame {
     /// # Safety
     /// `offset + length` is at most `self.size().bytes()`.
     #[inline(always)]
-    pub(super) unsafe fn window(&self, offset: usize, length: usize) -> &[u8] {
+    pub(super) unsafe fn slice_unchecked(&self, offset: usize, length: usize) -> &[u8] {
         // SAFETY: the caller guarantees the bounds; otherwise as in `bytes`.
         unsafe { std::slice::from_raw_parts(self.start().add(offset), length) }
     }
@@ -132,7 +132,7 @@ impl Frame {
     /// # Safety
     /// `offset + length` is at most `self.size().bytes()`.
     #[inline(always)]
-    pub(super) unsafe fn window_mut(&mut self, offset: usize, length: usize) -> &mut [u8] {
+    pub(super) unsafe fn slice_unchecked_mut(&mut self, offset: usize, length: usize) -> &mut [u8] {
         // SAFETY: the caller guarantees the bounds; otherwise as in `bytes_mut`.
         unsafe { std::slice::from_raw_parts_mut(self.start().add(offset), length) }
     }

@@ -90,14 +90,14 @@ const ENTRIES_PER_LINE: usize = 8;
 impl Ledger {
     /// An empty ledger in private memory.
     pub fn new(arena: Arc<Arena>) -> Self {
-        let lines = SharedLines::heap(arena.slots().div_ceil(ENTRIES_PER_LINE));
+        let lines = SharedLines::heap(arena.slot_count().div_ceil(ENTRIES_PER_LINE));
         Self { arena, lines, this_process_entry: 0 }
     }
 
     /// An empty ledger in shared memory, which another process can take over.
     #[cfg(not(loom))]
     pub fn create(arena: Arc<Arena>) -> Result<Self, SharedError> {
-        let lines = arena.slots().div_ceil(ENTRIES_PER_LINE);
+        let lines = arena.slot_count().div_ceil(ENTRIES_PER_LINE);
         let lines = SharedLines::create("heddle-packet-ledger", LEDGER_LAYOUT, lines)?;
         Ok(Self { arena, lines, this_process_entry: 0 })
     }
@@ -156,8 +156,8 @@ impl Ledger {
     ) -> Result<usize, Frame> {
         let Some(start) = self.arena.offset_of(&frame) else { return Err(frame) };
         let Some(entry) = self.entry(start) else { return Err(frame) };
-        let parts = u64::from(parts.max(1)) << DESCRIPTOR_COUNT_SHIFT;
-        let value = to.owner_bits(purpose) | parts | u64::from(frame.tag());
+        let count_bits = u64::from(parts.max(1)) << DESCRIPTOR_COUNT_SHIFT;
+        let value = to.owner_bits(purpose) | count_bits | u64::from(frame.tag());
         entry.store(value, Ordering::Relaxed);
         Ok(start)
     }
@@ -185,7 +185,7 @@ impl Ledger {
             let value = entry.load(Ordering::Relaxed);
             if value & OWNER_MASK == from.owner_bits(purpose) {
                 entry.store(self.this_process_entry, Ordering::Relaxed);
-                give(self.recreate_frame(self.arena.start_of(slot), value));
+                give(self.recreate_frame(self.arena.slot_offset(slot), value));
             }
         }
     }
@@ -200,7 +200,7 @@ impl Ledger {
     /// Takes over one pool's buffers from another process, each only once. While that process runs, only
     /// [`Reclaim::Free`] is safe: it may write to the other buffers.
     pub fn take(&self, owner: WorkerId, reclaim: Reclaim, mut give: impl FnMut(Frame)) {
-        for slot in self.arena.slots_of(owner).into_iter().flatten() {
+        for slot in self.arena.slot_ranges(owner).into_iter().flatten() {
             let Some(entry) = self.slot_entry(slot) else { return };
             let value = entry.load(Ordering::Relaxed);
             let is_reclaimable = match reclaim {
@@ -213,7 +213,7 @@ impl Ledger {
                 entry.store(self.this_process_entry, Ordering::Relaxed);
                 // SAFETY: if this process had a `Frame` for the buffer, its entry would be `this_process_entry` or name a
                 // socket. From now on it is `this_process_entry`.
-                give(unsafe { self.arena.frame_of(slot, owner) });
+                give(unsafe { self.arena.frame_for_slot(slot, owner) });
             }
         }
     }
@@ -223,8 +223,8 @@ impl Ledger {
         let mut lent = Lent::default();
         for value in self.entries().map(|entry| entry.load(Ordering::Relaxed)) {
             if value & DESCRIPTOR_COUNT_MASK != 0 {
-                let purposes = lent.0.entry(value >> ID_SHIFT).or_default();
-                purposes[usize::from(value & TRANSMIT_BIT != 0)] += 1;
+                let ring_counts = lent.0.entry(value >> ID_SHIFT).or_default();
+                ring_counts[usize::from(value & TRANSMIT_BIT != 0)] += 1;
             }
         }
         lent
@@ -249,7 +249,7 @@ impl Ledger {
     }
 
     fn entries(&self) -> impl Iterator<Item = &AtomicU64> {
-        self.lines.iter().flat_map(|line| &line.0).take(self.arena.slots())
+        self.lines.iter().flat_map(|line| &line.0).take(self.arena.slot_count())
     }
 
     /// Recreates the owning [`Frame`] of a buffer that the kernel has just returned.
@@ -332,8 +332,8 @@ mod tests {
                 panic!("{size:?} did not come back");
             };
             assert_eq!((frame.bytes().as_ptr(), frame.tag(), frame.bytes()[256]), (start, tag, 67));
-            let repeat = ledger.reclaim(&mut socket, Purpose::Fill, address);
-            assert!(matches!(repeat, Return::Foreign));
+            let second_reclaim = ledger.reclaim(&mut socket, Purpose::Fill, address);
+            assert!(matches!(second_reclaim, Return::Foreign));
             pools[0].give(frame);
         }
         assert_eq!(free_slots(&mut pools), SLOTS);
@@ -380,8 +380,8 @@ mod tests {
         let mut other_pools = Arena::create(GEOMETRY).unwrap();
         let mut socket = ledger.borrower();
         let frame = other_pools[0].take(Size::Small).unwrap();
-        let returned = ledger.lend(frame, &mut socket, Purpose::Fill, 1).unwrap_err();
-        other_pools[0].give(returned);
+        let rejected_frame = ledger.lend(frame, &mut socket, Purpose::Fill, 1).unwrap_err();
+        other_pools[0].give(rejected_frame);
     }
 
     /// Simulates two processes with two mappings of the same files.
@@ -425,8 +425,8 @@ mod tests {
         let _ = in_use;
         pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::All));
         assert_eq!(free_slots(&mut pools), SLOTS - 1);
-        let mut runs = std::iter::from_fn(|| pools[1].take(Size::Run));
-        assert!(runs.any(|frame| frame.bytes()[0] == 67), "the same memory");
+        let mut large_frames = std::iter::from_fn(|| pools[1].take(Size::Run));
+        assert!(large_frames.any(|frame| frame.bytes()[0] == 67), "the same memory");
     }
 
     proptest! {
@@ -439,23 +439,23 @@ mod tests {
         ) {
             let (mut pools, ledger) = ledger();
             let mut sockets = [ledger.borrower(), ledger.borrower()];
-            let mut lent = 0;
+            let mut lent_count = 0;
             for (owner, socket, is_run, reclaims, address) in steps {
                 let purpose = if is_run { Purpose::Transmit } else { Purpose::Fill };
                 let socket = &mut sockets[socket];
                 if reclaims {
                     if let Return::Frame(frame) = ledger.reclaim(socket, purpose, address) {
-                        lent -= 1;
+                        lent_count -= 1;
                         pools[owner].give(frame);
                     }
                 } else if let Some(frame) =
                     pools[owner].take(if is_run { Size::Run } else { Size::Small })
                 {
-                    lent += 1;
+                    lent_count += 1;
                     ledger.lend(frame, socket, purpose, 1).unwrap();
                 }
             }
-            prop_assert_eq!(free_slots(&mut pools) + lent, SLOTS);
+            prop_assert_eq!(free_slots(&mut pools) + lent_count, SLOTS);
             for socket in &mut sockets {
                 for purpose in [Purpose::Fill, Purpose::Transmit] {
                     ledger.reclaim_all(socket, purpose, |frame| pools[0].give(frame));

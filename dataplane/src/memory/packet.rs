@@ -160,14 +160,14 @@ impl Packet {
     #[inline(always)]
     pub fn data(&self) -> &[u8] {
         // SAFETY: every method that moves `start` or `len` keeps their sum inside the slot.
-        unsafe { self.frame.window(usize::from(self.start), self.len as usize) }
+        unsafe { self.frame.slice_unchecked(usize::from(self.start), self.len as usize) }
     }
 
     /// The packet's bytes, writable.
     #[inline(always)]
     pub fn data_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `data`.
-        unsafe { self.frame.window_mut(usize::from(self.start), self.len as usize) }
+        unsafe { self.frame.slice_unchecked_mut(usize::from(self.start), self.len as usize) }
     }
 
     /// Prefetches the cache line of the packet's first header.
@@ -219,7 +219,7 @@ impl Packet {
     pub fn room(&mut self) -> &mut [u8] {
         let (start, capacity) = (usize::from(self.start), self.capacity());
         // SAFETY: `start + capacity` is the slot's end.
-        unsafe { self.frame.window_mut(start, capacity) }
+        unsafe { self.frame.slice_unchecked_mut(start, capacity) }
     }
 
     /// Sets the length. Returns false and changes nothing if it exceeds the capacity.
@@ -259,7 +259,7 @@ impl Packet {
     pub fn data_behind(&mut self, bytes: usize) -> Option<&mut [u8]> {
         let start = usize::from(self.start).checked_sub(bytes)?;
         // SAFETY: `start` moved towards the slot's head only, the end is the packet's own.
-        Some(unsafe { self.frame.window_mut(start, bytes + self.len as usize) })
+        Some(unsafe { self.frame.slice_unchecked_mut(start, bytes + self.len as usize) })
     }
 
     /// Discards the metadata, and returns the frame.

@@ -32,22 +32,22 @@ impl Pool {
         arena: &Arc<Arena>,
         frames: Vec<(Vec<Frame>, Vec<Frame>)>,
     ) -> Vec<Self> {
-        let owners = frames.len();
+        let pool_count = frames.len();
         let mut pools: Vec<Self> = (0..=u8::MAX)
             .zip(frames)
             .map(|(owner, (small, runs))| Self {
                 owner: WorkerId(owner),
                 small,
                 runs,
-                return_senders: (0..owners).map(|_| None).collect(),
+                return_senders: (0..pool_count).map(|_| None).collect(),
                 return_rings: Vec::new(),
                 arena: Arc::clone(arena),
             })
             .collect();
-        let slots = arena.geometry().small + arena.geometry().runs;
-        for home in 0..owners {
-            for other in (0..owners).filter(|&other| other != home) {
-                let (producer, consumer) = RingBuffer::new(slots);
+        let slot_count = arena.geometry().small + arena.geometry().runs;
+        for home in 0..pool_count {
+            for other in (0..pool_count).filter(|&other| other != home) {
+                let (producer, consumer) = RingBuffer::new(slot_count);
                 pools[other].return_senders[home] = Some(producer);
                 pools[home].return_rings.push(consumer);
             }
@@ -77,10 +77,10 @@ impl Pool {
     /// Frees a frame, into this pool or onto its owner's return ring.
     #[inline(always)]
     pub fn give(&mut self, frame: Frame) {
-        let home = frame.home();
-        if home == self.owner {
+        let frame_owner = frame.home();
+        if frame_owner == self.owner {
             self.push_free(frame);
-        } else if let Some(Some(ring)) = self.return_senders.get_mut(home.index()) {
+        } else if let Some(Some(ring)) = self.return_senders.get_mut(frame_owner.index()) {
             // The ring cannot be full: it has room for all of its owner's frames. A failure would
             // leak the slot, which the tests' accounting detects.
             let _ = ring.push(frame);
@@ -135,10 +135,10 @@ impl Pool {
 }
 
 #[inline(always)]
-fn push_free(small: &mut Vec<Frame>, runs: &mut Vec<Frame>, frame: Frame) {
+fn push_free(small: &mut Vec<Frame>, large: &mut Vec<Frame>, frame: Frame) {
     match frame.size() {
         Size::Small => small.push(frame),
-        Size::Run => runs.push(frame),
+        Size::Run => large.push(frame),
     }
 }
 

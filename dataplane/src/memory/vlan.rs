@@ -16,10 +16,10 @@ pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
     if packet.len() < ethernet::HEADER_LEN {
         return None;
     }
-    let offload = adjust_checksum(packet.offload, |start| start.checked_add(TAG_U16))?;
-    packet.push_front(TAG_U16)?;
+    let offload = adjust_checksum(packet.offload, |start| start.checked_add(TAG_LEN_U16))?;
+    packet.push_front(TAG_LEN_U16)?;
     packet.offload = offload;
-    packet.layers = after_push(packet.layers);
+    packet.layers = shifted_by_push(packet.layers);
     let frame = packet.data_mut();
     frame.copy_within(TAG_LEN..TAG_LEN + MACS_LEN, 0);
     frame[MACS_LEN..][..2].copy_from_slice(&tag.protocol.to_be_bytes());
@@ -35,11 +35,11 @@ pub fn pull(packet: &mut Packet) -> Option<Tag> {
     let tag = Tag::outermost(packet.data())?;
     let is_after_tag = |start: u16| usize::from(start) >= ethernet::HEADER_LEN + TAG_LEN;
     let offload =
-        adjust_checksum(packet.offload, |start| is_after_tag(start).then(|| start - TAG_U16))?;
+        adjust_checksum(packet.offload, |start| is_after_tag(start).then(|| start - TAG_LEN_U16))?;
     packet.data_mut().copy_within(..MACS_LEN, TAG_LEN);
-    packet.pull_front(TAG_U16)?;
+    packet.pull_front(TAG_LEN_U16)?;
     packet.offload = offload;
-    packet.layers = after_pull(packet.layers);
+    packet.layers = shifted_by_pull(packet.layers);
     Some(tag)
 }
 
@@ -54,11 +54,11 @@ fn adjust_checksum(offload: Offload, adjust: impl FnOnce(u16) -> Option<u16>) ->
 
 /// The header offsets after a VLAN tag was inserted. The layer 3 offset is too small to overflow.
 #[inline(always)]
-fn after_push(layers: Layers) -> Layers {
-    let l3 = if layers.l3 == 0 { 0 } else { layers.l3.saturating_add(TAG_U8) };
+fn shifted_by_push(layers: Layers) -> Layers {
+    let l3 = if layers.l3 == 0 { 0 } else { layers.l3.saturating_add(TAG_LEN_U8) };
     match layers.l4 {
         0 => Layers { l3, ..layers },
-        l4 => match l4.checked_add(TAG_U8) {
+        l4 => match l4.checked_add(TAG_LEN_U8) {
             Some(l4) => Layers { l3, l4, ..layers },
             None => Layers { l3, l4: 0, protocol: 0, ..layers },
         },
@@ -67,8 +67,8 @@ fn after_push(layers: Layers) -> Layers {
 
 /// The header offsets after a VLAN tag was removed. Zero offsets, which mean absent headers, stay zero.
 #[inline(always)]
-fn after_pull(layers: Layers) -> Layers {
-    let (l3, l4) = (layers.l3.saturating_sub(TAG_U8), layers.l4.saturating_sub(TAG_U8));
+fn shifted_by_pull(layers: Layers) -> Layers {
+    let (l3, l4) = (layers.l3.saturating_sub(TAG_LEN_U8), layers.l4.saturating_sub(TAG_LEN_U8));
     Layers { l3, l4, ..layers }
 }
 
@@ -76,10 +76,10 @@ fn after_pull(layers: Layers) -> Layers {
 const MACS_LEN: usize = 12;
 
 /// [`TAG_LEN`] in the integer types of the offsets.
-const TAG_U16: u16 = 4;
+const TAG_LEN_U16: u16 = 4;
 
-const TAG_U8: u8 = 4;
-const _: () = assert!(TAG_LEN == TAG_U16 as usize && TAG_LEN == TAG_U8 as usize);
+const TAG_LEN_U8: u8 = 4;
+const _: () = assert!(TAG_LEN == TAG_LEN_U16 as usize && TAG_LEN == TAG_LEN_U8 as usize);
 
 #[cfg(test)]
 mod tests {
@@ -170,7 +170,7 @@ mod tests {
         });
     }
 
-    fn layers() -> impl Strategy<Value = Layers> {
+    fn any_layers() -> impl Strategy<Value = Layers> {
         (0u8..4, 0u8..=251, any::<u8>()).prop_map(|(tags, l4, protocol)| Layers {
             kind: Kind::Ipv6,
             l3: 14 + 4 * tags,
@@ -180,7 +180,7 @@ mod tests {
         })
     }
 
-    fn offload() -> impl Strategy<Value = Offload> {
+    fn any_offload() -> impl Strategy<Value = Offload> {
         let checksum =
             prop::sample::select(vec![Checksum::Unverified, Checksum::Verified, Checksum::Partial]);
         let gso = prop::sample::select(vec![Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp]);
@@ -199,7 +199,7 @@ mod tests {
         #[test]
         fn push_then_pull_restores_the_packet(
             frame in prop::collection::vec(any::<u8>(), 14..2_000),
-            (offload, layers) in (offload(), layers()),
+            (offload, layers) in (any_offload(), any_layers()),
             service: bool,
             control: u16,
         ) {

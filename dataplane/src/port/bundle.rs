@@ -13,9 +13,9 @@ use crate::time::Nanos;
 pub struct Bundle {
     queues: Vec<Box<dyn Port>>,
     /// The queue that the next receive starts with, so that a busy one cannot starve the others.
-    next: usize,
+    next_queue: usize,
     /// The queue that most recently had frames. When all queues are empty, it is the most likely to receive the next frame.
-    last_active: usize,
+    last_rx_queue: usize,
     /// Selects the packets that are sent on the last queue instead of the first, with a buffer to collect them.
     alternate_transmit: Option<(Selector, Vec<Packet>)>,
     /// The offloads that all transmitting queues support.
@@ -35,8 +35,8 @@ impl Bundle {
         Self {
             capabilities: queues[0].capabilities(),
             queues,
-            next: 0,
-            last_active: 0,
+            next_queue: 0,
+            last_rx_queue: 0,
             alternate_transmit: None,
         }
     }
@@ -56,19 +56,19 @@ impl Bundle {
         budget: usize,
         mut receive: impl FnMut(&mut dyn Port, &mut Vec<Packet>, usize) -> ReceiveStatus,
     ) -> ReceiveStatus {
-        let (old_len, start, count) = (batch.len(), self.next, self.queues.len());
-        self.next = (start + 1) % count;
+        let (old_len, start, count) = (batch.len(), self.next_queue, self.queues.len());
+        self.next_queue = (start + 1) % count;
         let mut status = ReceiveStatus::Gone;
         for index in (start..count).chain(0..start) {
-            let room = budget.saturating_sub(batch.len() - old_len);
-            if room == 0 {
+            let budget_left = budget.saturating_sub(batch.len() - old_len);
+            if budget_left == 0 {
                 // The queues that were not polled may have frames.
                 return ReceiveStatus::More;
             }
             let batch_len = batch.len();
-            let queue_status = receive(&mut *self.queues[index], batch, room);
+            let queue_status = receive(&mut *self.queues[index], batch, budget_left);
             if batch.len() > batch_len {
-                self.last_active = index;
+                self.last_rx_queue = index;
             }
             match queue_status {
                 ReceiveStatus::More => status = ReceiveStatus::More,
@@ -79,7 +79,7 @@ impl Bundle {
             }
         }
         if status == ReceiveStatus::Empty {
-            self.next = self.last_active;
+            self.next_queue = self.last_rx_queue;
         }
         status
     }
@@ -145,8 +145,8 @@ impl Port for Bundle {
     ) {
         let old_len = batch.len();
         for queue in &mut self.queues {
-            let room = budget.saturating_sub(batch.len() - old_len);
-            queue.leftover(pool, batch, room, counters);
+            let budget_left = budget.saturating_sub(batch.len() - old_len);
+            queue.leftover(pool, batch, budget_left, counters);
         }
     }
 
@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(ends.iter().map(|end| end.rx.slots()).collect::<Vec<_>>(), [9, 0, 0]);
         // After all queues were empty, polling starts at the last active one.
         for _ in 0..2 {
-            assert_eq!(bundle.next, 2);
+            assert_eq!(bundle.next_queue, 2);
             bundle.receive(&mut pool, &mut batch, 2, Nanos(0), &counters);
         }
         while let Ok(packet) = ends[0].rx.pop() {

@@ -22,7 +22,7 @@ const MAX_SLICES: usize = MESSAGES + MAX_COALESCED;
 const _: () = assert!(MAX_SLICES >= MAX_COALESCED, "one message always fits");
 
 /// The longest packet that starts a coalesced message: a longer one is already a GSO packet.
-const MAX_HEAD_LEN: usize = 16 << 10;
+const MAX_FIRST_LEN: usize = 16 << 10;
 
 /// Sends all of `packets` in order, and frees their frames.
 ///
@@ -40,7 +40,7 @@ pub(super) fn transmit(
         while !remaining.is_empty() && batch.has_room() {
             remaining = batch.add(remaining, &mut refused);
         }
-        batch.deliver(&mut refused, &mut send);
+        batch.send_messages(&mut refused, &mut send);
     }
     packets.drain(..).for_each(|packet| pool.give(packet.into_frame()));
     refused
@@ -76,9 +76,9 @@ impl<'a> SendBatch<'a> {
         let head_index = self.slices.len();
         self.slices.push(IoSlice::new(&[]));
         if let Some(run) = start_coalescing(head, rest) {
-            rest = self.extend(run, head, rest, &mut counts);
+            rest = self.coalesce_next(run, head, rest, &mut counts);
         }
-        match with_header(head) {
+        match with_vnet_header(head) {
             Ok(bytes) => {
                 self.slices[head_index] = IoSlice::new(bytes);
                 self.messages.push((self.slices.len(), counts));
@@ -94,7 +94,7 @@ impl<'a> SendBatch<'a> {
     /// Appends, without copying, the payloads of the following segments of the same flow, and rewrites the first
     /// packet's headers for the resulting GSO packet. Returns the remaining packets.
     #[inline]
-    fn extend(
+    fn coalesce_next(
         &mut self,
         mut run: Run,
         head: &mut Packet,
@@ -115,20 +115,20 @@ impl<'a> SendBatch<'a> {
         packets
     }
 
-    fn deliver(
+    fn send_messages(
         &self,
         refused: &mut Refused,
         send: &mut impl FnMut(&[&[IoSlice<'_>]]) -> Result<usize, Errno>,
     ) {
-        let mut views = ArrayVec::<_, MESSAGES>::new();
+        let mut message_slices = ArrayVec::<_, MESSAGES>::new();
         let mut start = 0;
         for &(end, _) in &self.messages {
-            views.push(&self.slices[start..end]);
+            message_slices.push(&self.slices[start..end]);
             start = end;
         }
         let mut sent = 0;
-        while sent < views.len() {
-            match send(&views[sent..]) {
+        while sent < message_slices.len() {
+            match send(&message_slices[sent..]) {
                 Ok(count) => sent += count.max(1),
                 Err(Errno::INTR) => {}
                 Err(error) => {
@@ -150,14 +150,14 @@ pub(super) fn count_failure(refused: &mut Refused, counts: Counts, error: Errno)
 
 /// Starts coalescing at `head`, if a following packet could be merged with it.
 fn start_coalescing(head: &Packet, rest: &[Packet]) -> Option<Run> {
-    if rest.is_empty() || head.len() > MAX_HEAD_LEN {
+    if rest.is_empty() || head.len() > MAX_FIRST_LEN {
         return None;
     }
-    Run::start(head.data(), head.offload).filter(|run| !(run.is_udp() && uso::is_missing()))
+    Run::start(head.data(), head.offload).filter(|run| !(run.is_udp() && uso::is_unsupported()))
 }
 
 /// Writes the virtio-net header into the headroom, and returns it with the frame.
-fn with_header(packet: &mut Packet) -> Result<&[u8], Errno> {
+fn with_vnet_header(packet: &mut Packet) -> Result<&[u8], Errno> {
     let header = Header::from_offload(packet.offload, packet.data());
     let bytes = packet.data_behind(HEADER_LEN).ok_or(Errno::INVAL)?;
     header.write_to_prefix(bytes).map_err(|_| Errno::INVAL)?;

@@ -53,8 +53,8 @@ pub struct Limited {
     timer: Timer,
     /// The timer's deadline. It stays set after expiry until the port is polled.
     deadline: Option<Nanos>,
-    received: DelayQueue,
-    transmitted: DelayQueue,
+    rx_queue: DelayQueue,
+    tx_queue: DelayQueue,
     /// Scratch space for a batch; empty between calls.
     scratch: Vec<Packet>,
 }
@@ -74,7 +74,7 @@ impl Timer {
     }
 
     /// Arms the timer. This cannot fail with valid arguments.
-    fn set(&self, after: Duration) {
+    fn arm(&self, after: Duration) {
         let tv_sec = i64::try_from(after.as_secs()).unwrap_or(i64::MAX);
         let it_value = Timespec { tv_sec, tv_nsec: after.subsec_nanos().into() };
         let one_shot = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
@@ -103,12 +103,12 @@ impl DelayQueue {
         MAX_QUEUED - self.0.len().min(MAX_QUEUED)
     }
 
-    fn next(&self) -> Option<Nanos> {
+    fn next_departure(&self) -> Option<Nanos> {
         self.0.front().map(|(departure, _)| *departure)
     }
 
     /// Pops the first packet, if it is due.
-    fn take(&mut self, now: Nanos) -> Option<Packet> {
+    fn pop_due(&mut self, now: Nanos) -> Option<Packet> {
         self.0.pop_front_if(|(departure, _)| *departure <= now).map(|(_, packet)| packet)
     }
 }
@@ -118,7 +118,7 @@ impl Limited {
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
         let has_readiness_fd = !port.readiness().is_empty();
         let (deadline, scratch) = (None, Vec::with_capacity(MAX_QUEUED));
-        let (received, transmitted) = (DelayQueue::new(), DelayQueue::new());
+        let (rx_queue, tx_queue) = (DelayQueue::new(), DelayQueue::new());
         Self {
             port,
             limits,
@@ -126,30 +126,30 @@ impl Limited {
             has_readiness_fd,
             timer,
             deadline,
-            received,
-            transmitted,
+            rx_queue,
+            tx_queue,
             scratch,
         }
     }
 
     /// Transmits the delayed packets that are due, and only now counts them.
     fn transmit_due(&mut self, pool: &mut Pool, now: Nanos, counters: &PortCounters) {
-        let mut due = std::mem::take(&mut self.scratch);
+        let mut due_packets = std::mem::take(&mut self.scratch);
         let mut bytes = 0;
-        while let Some(packet) = self.transmitted.take(now) {
+        while let Some(packet) = self.tx_queue.pop_due(now) {
             bytes += packet.len() as u64;
-            due.push(packet);
+            due_packets.push(packet);
         }
-        if !due.is_empty() {
-            let packets = due.len() as u64;
-            self.port.transmit(pool, &mut due).count(packets, bytes, counters);
+        if !due_packets.is_empty() {
+            let packets = due_packets.len() as u64;
+            self.port.transmit(pool, &mut due_packets).update_counters(packets, bytes, counters);
         }
-        self.scratch = due;
+        self.scratch = due_packets;
     }
 
     /// The earliest departure time of a delayed packet.
     fn next(&self) -> Option<Nanos> {
-        [self.received.next(), self.transmitted.next()].into_iter().flatten().min()
+        [self.rx_queue.next_departure(), self.tx_queue.next_departure()].into_iter().flatten().min()
     }
 
     /// Arms the timer for the next due packet. An expired timer is not rearmed: that would clear
@@ -162,7 +162,7 @@ impl Limited {
         };
         if self.deadline.is_none_or(|deadline| departure < deadline) {
             self.deadline = Some(departure);
-            self.timer.set(departure.since(now).into());
+            self.timer.arm(departure.since(now).into());
         }
     }
 }
@@ -177,16 +177,16 @@ impl Port for Limited {
         counters: &PortCounters,
     ) -> ReceiveStatus {
         self.deadline.take_if(|deadline| *deadline <= now);
-        self.received.apply_rate_change(&self.limits.received);
-        self.transmitted.apply_rate_change(&self.limits.transmitted);
+        self.rx_queue.apply_rate_change(&self.limits.received);
+        self.tx_queue.apply_rate_change(&self.limits.transmitted);
         self.transmit_due(pool, now, counters);
         let mut scratch = std::mem::take(&mut self.scratch);
-        let mut status = match budget.min(self.received.room()) {
+        let mut status = match budget.min(self.rx_queue.room()) {
             // The delay queue is full, so receive nothing. The timer wakes the worker when a queued packet is due.
             0 => ReceiveStatus::Empty,
             room => self.port.receive(pool, &mut scratch, room, now, counters),
         };
-        let (meter, queue) = (&self.limits.received, &mut self.received.0);
+        let (meter, queue) = (&self.limits.received, &mut self.rx_queue.0);
         drain_each(&mut scratch, |packet| match meter.reserve(wire_size(&packet), now) {
             Some(departure) => queue.push_back((departure, packet)),
             None => {
@@ -195,7 +195,7 @@ impl Port for Limited {
             }
         });
         self.scratch = scratch;
-        batch.extend(std::iter::from_fn(|| self.received.take(now)).take(budget));
+        batch.extend(std::iter::from_fn(|| self.rx_queue.pop_due(now)).take(budget));
         self.arm_timer(now);
         if status == ReceiveStatus::Empty && !self.has_readiness_fd && self.next().is_some() {
             status = ReceiveStatus::More;
@@ -206,7 +206,7 @@ impl Port for Limited {
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let now = Nanos::from(self.origin.elapsed());
         let mut refused = Refused::default();
-        let (meter, queue) = (&self.limits.transmitted, &mut self.transmitted);
+        let (meter, queue) = (&self.limits.transmitted, &mut self.tx_queue);
         queue.apply_rate_change(meter);
         let mut due = std::mem::take(&mut self.scratch);
         drain_each(packets, |packet| {
@@ -237,11 +237,11 @@ impl Port for Limited {
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
-        let mut devices = self.port.readiness();
+        let mut readiness_fds = self.port.readiness();
         if self.has_readiness_fd {
-            devices.push(self.timer.0.as_fd());
+            readiness_fds.push(self.timer.0.as_fd());
         }
-        devices
+        readiness_fds
     }
 
     fn leftover(
@@ -254,7 +254,7 @@ impl Port for Limited {
         // At a hot restart, delayed packets are released early rather than lost.
         let now = Nanos(u64::MAX);
         self.transmit_due(pool, now, counters);
-        batch.extend(std::iter::from_fn(|| self.received.take(now)).take(budget));
+        batch.extend(std::iter::from_fn(|| self.rx_queue.pop_due(now)).take(budget));
         if batch.len() < budget {
             self.port.leftover(pool, batch, budget - batch.len(), counters);
         }
@@ -273,8 +273,8 @@ impl Port for Limited {
     }
 
     fn close(self: Box<Self>, frames: &mut Vec<Frame>) {
-        let Self { port, received, transmitted, .. } = *self;
-        let queue = received.0.into_iter().chain(transmitted.0);
+        let Self { port, rx_queue, tx_queue, .. } = *self;
+        let queue = rx_queue.0.into_iter().chain(tx_queue.0);
         frames.extend(queue.map(|(_, packet)| packet.into_frame()));
         port.close(frames);
     }

@@ -178,7 +178,7 @@ impl Refused {
     }
 
     /// Updates the port's counters for a transmission of `packets` and `bytes` with this result.
-    pub(crate) fn count(self, packets: u64, bytes: u64, counters: &PortCounters) {
+    pub(crate) fn update_counters(self, packets: u64, bytes: u64, counters: &PortCounters) {
         let Self { full, failed, limited, held, .. } = self;
         let dropped = full + failed + limited;
         counters.tx_packets.add(packets - dropped - held);

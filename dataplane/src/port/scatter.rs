@@ -48,7 +48,7 @@ impl ScatterBuffer {
 
     /// The I/O vectors for the virtio-net header and the frame.
     #[inline]
-    pub(super) fn vectors(&mut self) -> [IoSliceMut<'_>; 2] {
+    pub(super) fn io_vectors(&mut self) -> [IoSliceMut<'_>; 2] {
         let small_len = self.small_len();
         let head = self.small.data_behind(HEADER_LEN).unwrap_or_default();
         [IoSliceMut::new(head), IoSliceMut::new(&mut self.large.room()[small_len..])]
@@ -66,7 +66,7 @@ impl ScatterBuffer {
         pool: &mut Pool,
     ) -> Result<Packet, Reason> {
         let packet = match self.parse_header(read_len) {
-            Ok(len) => self.select_slot(len, pool),
+            Ok(len) => self.select_buffer(len, pool),
             Err(reason) => {
                 self.free(pool);
                 return Err(reason);
@@ -79,7 +79,7 @@ impl ScatterBuffer {
         Err(drops::BAD_OFFLOAD)
     }
 
-    /// How many bytes of a frame the [vectors](Self::vectors) hold.
+    /// How many bytes of a frame the [vectors](Self::io_vectors) hold.
     pub(super) fn capacity(&self) -> usize {
         self.large.capacity()
     }
@@ -122,7 +122,7 @@ impl ScatterBuffer {
     }
 
     #[inline]
-    fn select_slot(self, len: usize, pool: &mut Pool) -> Packet {
+    fn select_buffer(self, len: usize, pool: &mut Pool) -> Packet {
         let small_len = self.small_len();
         let Self { mut small, mut large } = self;
         if len <= small_len {

@@ -13,13 +13,13 @@ use crate::time::Nanos;
 #[derive(Debug)]
 pub struct Shared<U, G> {
     unicast: U,
-    groups: G,
+    multicast: G,
 }
 
 impl<U: Port, G: Port> Shared<U, G> {
     /// Combines the unicast and the multicast port.
-    pub fn new(unicast: U, groups: G) -> Self {
-        Self { unicast, groups }
+    pub fn new(unicast: U, multicast: G) -> Self {
+        Self { unicast, multicast }
     }
 }
 
@@ -34,10 +34,10 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
     ) -> ReceiveStatus {
         // Multicast gets at most half of the budget, so that neither port starves the other.
         let old_len = batch.len();
-        let groups = self.groups.receive(pool, batch, budget / 2, now, counters);
-        let room = budget.saturating_sub(batch.len() - old_len);
-        let unicast = self.unicast.receive(pool, batch, room, now, counters);
-        match (unicast, groups) {
+        let multicast_status = self.multicast.receive(pool, batch, budget / 2, now, counters);
+        let budget_left = budget.saturating_sub(batch.len() - old_len);
+        let unicast_status = self.unicast.receive(pool, batch, budget_left, now, counters);
+        match (unicast_status, multicast_status) {
             (ReceiveStatus::Gone, ReceiveStatus::Gone) => ReceiveStatus::Gone,
             (ReceiveStatus::More, _) | (_, ReceiveStatus::More) => ReceiveStatus::More,
             _ => ReceiveStatus::Empty,
@@ -53,7 +53,7 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
-        [self.unicast.readiness(), self.groups.readiness()].concat()
+        [self.unicast.readiness(), self.multicast.readiness()].concat()
     }
 
     fn leftover(
@@ -63,13 +63,13 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
         budget: usize,
         counters: &PortCounters,
     ) {
-        self.groups.leftover(pool, batch, budget / 2, counters);
+        self.multicast.leftover(pool, batch, budget / 2, counters);
         self.unicast.leftover(pool, batch, budget.saturating_sub(batch.len()), counters);
     }
 
     /// The multicast port's descriptors come last. A handoff needs those of both ports.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        let (unicast, groups) = (self.unicast.descriptors(), self.groups.descriptors());
+        let (unicast, groups) = (self.unicast.descriptors(), self.multicast.descriptors());
         if unicast.is_empty() || groups.is_empty() {
             Vec::new()
         } else {
@@ -78,17 +78,17 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
     }
 
     fn parameters(&self) -> Vec<u64> {
-        [self.unicast.parameters(), self.groups.parameters()].concat()
+        [self.unicast.parameters(), self.multicast.parameters()].concat()
     }
 
     fn resume(&mut self, pool: &mut Pool, lent: &Lent) {
         self.unicast.resume(pool, lent);
-        self.groups.resume(pool, lent);
+        self.multicast.resume(pool, lent);
     }
 
     fn close(self: Box<Self>, frames: &mut Vec<Frame>) {
-        let Self { unicast, groups } = *self;
+        let Self { unicast, multicast } = *self;
         Box::new(unicast).close(frames);
-        Box::new(groups).close(frames);
+        Box::new(multicast).close(frames);
     }
 }

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use netdev::bpf::Object;
 
-static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/steering.o");
+static BPF_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/steering.o");
 
 /// The header at which the program's packet data starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,5 +27,5 @@ pub(super) enum Layer {
 /// Loads the program for packet data that starts at `layer`.
 pub(super) fn load(layer: Layer) -> Result<OwnedFd, Errno> {
     let name = if layer == Layer::Ethernet { "heddle_steer" } else { "heddle_fanout" };
-    Object::open(OBJECT, None)?.load(name, &[]).map_err(|error| error.source)
+    Object::open(BPF_OBJECT, None)?.load(name, &[]).map_err(|error| error.source)
 }

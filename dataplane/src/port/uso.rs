@@ -11,12 +11,12 @@ use netdev::netns;
 use super::tap;
 use crate::offload::Capabilities;
 
-static SUPPORTED: OnceLock<bool> = OnceLock::new();
+static USO_SUPPORTED: OnceLock<bool> = OnceLock::new();
 
 /// Whether the kernel supports USO. Unless a TAP has been opened before, the first call probes it
 /// with a TAP in a temporary namespace; if that is not permitted, the answer is no. Not for workers.
 pub fn is_supported() -> bool {
-    *SUPPORTED.get_or_init(|| probe().unwrap_or(false))
+    *USO_SUPPORTED.get_or_init(|| probe().unwrap_or(false))
 }
 
 /// The offloads of a TAP or a packet socket on this kernel. It may block, so workers must not call
@@ -27,13 +27,13 @@ pub(super) fn capabilities() -> Capabilities {
 
 /// Whether USO is known to be missing. This never blocks.
 #[inline]
-pub(super) fn is_missing() -> bool {
-    SUPPORTED.get() == Some(&false)
+pub(super) fn is_unsupported() -> bool {
+    USO_SUPPORTED.get() == Some(&false)
 }
 
 /// Caches whether the kernel supports UDP segmentation offload, as found by setting a TAP's offloads.
-pub(super) fn record(supported: bool) {
-    let _ = SUPPORTED.set(supported);
+pub(super) fn record_support(supported: bool) {
+    let _ = USO_SUPPORTED.set(supported);
 }
 
 fn probe() -> Option<bool> {

@@ -77,13 +77,13 @@ impl Drop for ThreadBoundSnapshot {
 #[test]
 fn loom_no_worker_frees_a_snapshot() {
     loom::model(|| {
-        let control = thread::current().id();
-        let publication = Publication::new(Arc::new(ThreadBoundSnapshot(control)), 1);
+        let control_thread = thread::current().id();
+        let publication = Publication::new(Arc::new(ThreadBoundSnapshot(control_thread)), 1);
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
         let thread = thread::spawn(move || {
             worker.refresh();
         });
-        publication.publish(Arc::new(ThreadBoundSnapshot(control)));
+        publication.publish(Arc::new(ThreadBoundSnapshot(control_thread)));
         publication.collect();
         thread.join().unwrap();
         assert_eq!(publication.collect(), 0);
@@ -95,12 +95,12 @@ fn loom_reported_generation_matches_the_snapshot() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(1), 1);
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let control = thread::spawn(move || {
+        let control_thread = thread::spawn(move || {
             publication.publish(Arc::new(2));
             publication.publish(Arc::new(3));
         });
         worker.refresh();
         assert_eq!(**worker.current(), worker.generation().number());
-        control.join().unwrap();
+        control_thread.join().unwrap();
     });
 }

@@ -73,7 +73,7 @@ pub(super) struct Mapping {
 #[repr(C)]
 struct Header {
     /// Magic, header version, layout name, layout version, number of lines.
-    identity: Line,
+    format_id: Line,
     notes: Line,
     summary: [Line; SUMMARY_LINES],
 }
@@ -87,7 +87,7 @@ impl SharedLines {
     /// [`SharedError::TooLarge`] if the size in bytes overflows, [`SharedError::System`] if the
     /// kernel refuses.
     pub fn create(name: &str, layout: Layout, count: usize) -> Result<Self, SharedError> {
-        let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
+        let bytes = file_size(count).ok_or(SharedError::TooLarge(count))?;
         let os_error = |call| move |source| system_error(call, bytes, source);
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = memfd_create(name, flags).map_err(os_error("memfd_create"))?;
@@ -102,7 +102,7 @@ impl SharedLines {
     /// # Errors
     /// As [`SharedLines::create`].
     pub fn create_file(path: &Path, layout: Layout, count: usize) -> Result<Self, SharedError> {
-        let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
+        let bytes = file_size(count).ok_or(SharedError::TooLarge(count))?;
         let os_error = |call| move |source| system_error(call, bytes, source);
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = open(path, flags, Mode::RUSR | Mode::WUSR).map_err(os_error("open"))?;
@@ -115,7 +115,7 @@ impl SharedLines {
     /// # Errors
     /// As [`SharedLines::create`].
     pub fn create_array(path: &Path, layout: Layout, count: usize) -> Result<Self, SharedError> {
-        let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
+        let bytes = file_size(count).ok_or(SharedError::TooLarge(count))?;
         let os_error = |call| move |source| system_error(call, bytes, source);
         let entries = u32::try_from(bytes / 64).map_err(|_| SharedError::TooLarge(count))?;
         let array = bpf::create_map("heddle_lines", [ARRAY_MAP, 4, 64, entries, MMAPABLE])
@@ -137,7 +137,7 @@ impl SharedLines {
     /// Whether the lines are in a file with a name, or in a BPF array.
     pub fn is_persistent(&self) -> bool {
         self.fd().is_some_and(|file| {
-            array_size(file).is_some() || fstat(file).is_ok_and(|file| is_private(file.st_mode))
+            array_size(file).is_some() || fstat(file).is_ok_and(|file| is_owner_only(file.st_mode))
         })
     }
 
@@ -147,11 +147,11 @@ impl SharedLines {
     /// The variant of [`SharedError`] for the first mismatch with what [`SharedLines::create`]
     /// writes.
     pub fn map(file: OwnedFd, layout: Layout) -> Result<Self, SharedError> {
-        let size = array_size(file.as_fd()).map_or_else(|| fixed_size(&file), Ok)?;
+        let size = array_size(file.as_fd()).map_or_else(|| stable_file_size(&file), Ok)?;
         let bytes = usize::try_from(size).ok().filter(|&bytes| bytes >= HEADER_BYTES);
         let mapping = Mapping::new(file, bytes.ok_or(SharedError::Short(size))?)?;
         let lines = mapping.header().check(layout)?;
-        let count = usize::try_from(lines).ok().filter(|&n| file_bytes(n) == Some(mapping.bytes));
+        let count = usize::try_from(lines).ok().filter(|&n| file_size(n) == Some(mapping.bytes));
         Ok(Self::from_mapping(mapping, count.ok_or(SharedError::Geometry { lines, bytes: size })?))
     }
 
@@ -192,10 +192,10 @@ impl SharedLines {
         Ok(Self::from_mapping(mapping, count))
     }
 
-    fn from_mapping(mapping: Mapping, count: usize) -> Self {
+    fn from_mapping(mapping: Mapping, line_count: usize) -> Self {
         // SAFETY: every mapping has at least `HEADER_BYTES`, checked before it is made.
         let lines = unsafe { mapping.base.add(HEADER_BYTES) }.cast();
-        Self { lines, count, backing: Backing::Mapped(mapping) }
+        Self { lines, line_count, backing: Backing::Mapped(mapping) }
     }
 }
 
@@ -238,16 +238,16 @@ fn array_size(file: BorrowedFd<'_>) -> Option<u64> {
 }
 
 /// Whether only its owner can open a file. The mode of a memfd allows everyone.
-const fn is_private(mode: u32) -> bool {
+const fn is_owner_only(mode: u32) -> bool {
     mode & 0o077 == 0
 }
 
 /// The size of a file that is safe to map: a memfd sealed against shrinking, or a named file (which cannot be sealed) private to its owner.
-fn fixed_size(file: &OwnedFd) -> Result<u64, SharedError> {
+fn stable_file_size(file: &OwnedFd) -> Result<u64, SharedError> {
     let os_error = |call| move |source| system_error(call, 0, source);
     let seals = fcntl_get_seals(file).map_err(os_error("fcntl(F_GET_SEALS)"))?;
     let status = fstat(file).map_err(os_error("fstat"))?;
-    if !seals.contains(SealFlags::SHRINK) && !is_private(status.st_mode) {
+    if !seals.contains(SealFlags::SHRINK) && !is_owner_only(status.st_mode) {
         return Err(SharedError::Unsealed { found: seals.bits() });
     }
     Ok(u64::try_from(status.st_size).unwrap_or(0))
@@ -280,7 +280,7 @@ impl Header {
     fn write(&self, layout: Layout, count: u64) {
         let name = u64::from_be_bytes(layout.name);
         let words = [HEADER_VERSION, name, u64::from(layout.version), count];
-        let [magic, rest @ ..] = &self.identity.0;
+        let [magic, rest @ ..] = &self.format_id.0;
         for (word, value) in rest.iter().zip(words) {
             word.store(value, Ordering::Relaxed);
         }
@@ -290,7 +290,7 @@ impl Header {
     /// Validates the header, and returns the number of lines.
     fn check(&self, expected: Layout) -> Result<u64, SharedError> {
         let [magic, version, name, layout_version, count, ..] =
-            self.identity.0.each_ref().map(|word| word.load(Ordering::Acquire));
+            self.format_id.0.each_ref().map(|word| word.load(Ordering::Acquire));
         if magic != MAGIC {
             return Err(SharedError::Magic(magic));
         }
@@ -298,16 +298,16 @@ impl Header {
             return Err(SharedError::HeaderVersion { found: version });
         }
         let version = u32::try_from(layout_version).unwrap_or(u32::MAX);
-        let found = Layout { name: name.to_be_bytes(), version };
-        if found != expected {
-            return Err(SharedError::Layout { found, expected });
+        let actual_layout = Layout { name: name.to_be_bytes(), version };
+        if actual_layout != expected {
+            return Err(SharedError::Layout { found: actual_layout, expected });
         }
         Ok(count)
     }
 }
 
 /// The size of a file of `count` lines and a header.
-fn file_bytes(count: usize) -> Option<usize> {
+fn file_size(count: usize) -> Option<usize> {
     let bytes = count.checked_mul(size_of::<Line>())?.checked_add(HEADER_BYTES)?;
     isize::try_from(bytes).is_ok().then_some(bytes)
 }

@@ -15,7 +15,7 @@ use crate::port::Port;
 use crate::sleep::Bell;
 
 impl<P: Pipeline + Send + 'static> Handle<P> {
-    /// Starts a worker without ports. `origin` is the origin of its clock.
+    /// Starts a worker without ports. `clock_origin` is the origin of its clock.
     ///
     /// # Errors
     /// [`WorkerError::Start`] if the process is out of threads or file descriptors.
@@ -25,11 +25,11 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         pool: Pool,
         rings: Rings,
         policy: Policy,
-        origin: Instant,
+        clock_origin: Instant,
     ) -> Result<Self, WorkerError> {
         let worker = pool.owner();
         let to_error = |error| WorkerError::Start(worker, error);
-        let WorkerSlot { poll, bell } = worker_slot;
+        let WorkerSlot { poll, doorbell } = worker_slot;
         let counters = Arc::new(WorkerCounters::default());
         let (commands, receiver) = channel();
         let state = Worker {
@@ -39,13 +39,13 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             polling: super::Polling::new(policy.linger),
             idle_time: super::IdleTime::open(),
             poll,
-            bell: Arc::clone(&bell),
+            doorbell: Arc::clone(&doorbell),
             commands: receiver,
             counters: Arc::clone(&counters),
             hot_ports: Vec::new(),
             always_polled_ports: Vec::new(),
             batch: Vec::with_capacity(BATCH),
-            origin,
+            clock_origin,
             is_running: true,
             pause: PauseState::Running,
         };
@@ -53,7 +53,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             .name(format!("worker-{worker}"))
             .spawn(move || state.run())
             .map_err(to_error)?;
-        Ok(Self { worker, bell, commands, counters, thread: Some(thread) })
+        Ok(Self { worker, doorbell, commands, counters, thread: Some(thread) })
     }
 
     /// The worker's number.
@@ -63,7 +63,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
 
     /// The worker's waker, to be called after pushing to one of its rings.
     pub fn bell(&self) -> &Arc<Bell> {
-        &self.bell
+        &self.doorbell
     }
 
     /// The worker's counters.
@@ -82,7 +82,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             let _ = reply.send(command(worker));
         });
         self.commands.send(command).map_err(|_| exit_error())?;
-        self.bell.ring().map_err(|_| exit_error())?;
+        self.doorbell.ring().map_err(|_| exit_error())?;
         result.recv().map_err(|_| exit_error())
     }
 
@@ -128,7 +128,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
             let previous = worker.pause;
-            worker.finish();
+            worker.drain_pending();
             let current = std::mem::replace(&mut worker.pause, PauseState::Finishing(false));
             [previous, current].contains(&PauseState::Finishing(true))
         })
@@ -172,8 +172,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
 
     /// Returns a function that wraps a detached queue in a guard, which closes the queue on the thread that drops it.
     fn deferred_close(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
-        let (commands, bell) = (self.commands.clone(), Arc::clone(&self.bell));
-        move |queue| DetachedQueue { queue: Some(queue), commands, bell }
+        let (commands, doorbell) = (self.commands.clone(), Arc::clone(&self.doorbell));
+        move |queue| DetachedQueue { queue: Some(queue), commands, doorbell }
     }
 }
 
@@ -182,7 +182,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
 struct DetachedQueue<P: Pipeline> {
     queue: Option<Box<dyn Port>>,
     commands: Sender<Command<P>>,
-    bell: Arc<Bell>,
+    doorbell: Arc<Bell>,
 }
 
 impl<P: Pipeline> Drop for DetachedQueue<P> {
@@ -199,7 +199,7 @@ impl<P: Pipeline> Drop for DetachedQueue<P> {
         };
         // If the worker has exited, its pool is gone too.
         if self.commands.send(Box::new(free_frames)).is_ok() {
-            let _ = self.bell.ring();
+            let _ = self.doorbell.ring();
         }
     }
 }
@@ -207,7 +207,7 @@ impl<P: Pipeline> Drop for DetachedQueue<P> {
 impl<P> Drop for Handle<P> {
     fn drop(&mut self) {
         let _ = self.commands.send(Box::new(|worker| worker.is_running = false));
-        let _ = self.bell.ring();
+        let _ = self.doorbell.ring();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }

@@ -73,7 +73,7 @@ type Command<P> = Box<dyn FnOnce(&mut Worker<P>) + Send>;
 #[derive(Debug)]
 pub struct WorkerSlot {
     poll: Poll,
-    bell: Arc<Bell>,
+    doorbell: Arc<Bell>,
 }
 
 impl WorkerSlot {
@@ -85,19 +85,19 @@ impl WorkerSlot {
         let to_error = |error| WorkerError::Start(worker, error);
         let poll = Poll::new().map_err(to_error)?;
         let waker = Waker::new(poll.registry(), WAKER_TOKEN).map_err(to_error)?;
-        Ok(Self { poll, bell: Arc::new(Doorbell::new(waker)) })
+        Ok(Self { poll, doorbell: Arc::new(Doorbell::new(waker)) })
     }
 
     /// The waker of the worker that will start in this slot.
     pub fn bell(&self) -> &Arc<Bell> {
-        &self.bell
+        &self.doorbell
     }
 }
 
 /// The control thread's handle to a running worker. Dropping it stops and joins the worker.
 pub struct Handle<P> {
     worker: WorkerId,
-    bell: Arc<Bell>,
+    doorbell: Arc<Bell>,
     commands: Sender<Command<P>>,
     counters: Arc<WorkerCounters>,
     thread: Option<JoinHandle<()>>,
@@ -125,7 +125,7 @@ pub struct Worker<P> {
     polling: Polling,
     idle_time: IdleTime,
     poll: Poll,
-    bell: Arc<Bell>,
+    doorbell: Arc<Bell>,
     commands: Receiver<Command<P>>,
     counters: Arc<WorkerCounters>,
     /// Ports that had frames at their last poll.
@@ -134,7 +134,7 @@ pub struct Worker<P> {
     /// worker.
     always_polled_ports: Vec<PortId>,
     batch: Vec<Packet>,
-    origin: Instant,
+    clock_origin: Instant,
     is_running: bool,
     pause: PauseState,
 }
@@ -180,7 +180,7 @@ impl<P: Pipeline> Worker<P> {
                 // probably empty.
                 self.poll_port(port, 1, now);
             }
-            let was_busy = self.iterate(now);
+            let was_busy = self.poll_once(now);
             was_drained = self.hot_ports.is_empty();
             self.polling.renew_suspension(now, || self.idle_time.read());
             if self.polling.should_sleep(was_busy, now) {
@@ -192,7 +192,7 @@ impl<P: Pipeline> Worker<P> {
             }
             // Check epoll in every iteration; otherwise a busy port would delay packets on other ports.
             let result = self.poll.poll(&mut events, Some(Duration::ZERO));
-            self.mark_hot(&events, result.is_ok());
+            self.mark_readable(&events, result.is_ok());
         }
     }
 
@@ -206,7 +206,7 @@ impl<P: Pipeline> Worker<P> {
     }
 
     /// Polls every hot port, and handles messages and commands. Returns whether there was any work.
-    fn iterate(&mut self, now: Nanos) -> bool {
+    fn poll_once(&mut self, now: Nanos) -> bool {
         let mut busy = !self.hot_ports.is_empty();
         let mut index = 0;
         while let Some(&port) = self.hot_ports.get(index) {
@@ -246,16 +246,16 @@ impl<P: Pipeline> Worker<P> {
     /// Sleeps until a port is readable or another thread wakes it, unless a last check finds work.
     fn sleep(&mut self, events: &mut Events) {
         let started = self.now();
-        let bell = Arc::clone(&self.bell);
+        let bell = Arc::clone(&self.doorbell);
         let asleep = bell.prepare();
         // This last poll finds work that arrived before the worker was marked asleep; later work triggers a wake-up.
-        if !self.iterate(started) {
+        if !self.poll_once(started) {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
             let timeout = engine.held_until().map(|due| due.since(started).into());
             // An interrupted wait counts as one without events.
             let result = engine.pipeline().offline(|| poll.poll(events, timeout));
-            self.mark_hot(events, result.is_ok());
+            self.mark_readable(events, result.is_ok());
             self.counters.asleep_ns.add(self.now().since(started).0);
         }
         drop(asleep);
@@ -269,7 +269,7 @@ impl<P: Pipeline> Worker<P> {
     }
 
     /// Processes the packets that ports have buffered or other workers have passed on.
-    fn finish(&mut self) {
+    fn drain_pending(&mut self) {
         let now = self.now();
         let had_work = self.engine.finish(&mut self.batch, now);
         self.pause = PauseState::Finishing(had_work || self.pause == PauseState::Finishing(true));
@@ -285,7 +285,7 @@ impl<P: Pipeline> Worker<P> {
         });
         match received {
             Ok(command) => command(self),
-            Err(RecvTimeoutError::Timeout) => self.finish(),
+            Err(RecvTimeoutError::Timeout) => self.drain_pending(),
             Err(RecvTimeoutError::Disconnected) => self.is_running = false,
         }
     }
@@ -301,7 +301,7 @@ impl<P: Pipeline> Worker<P> {
     }
 
     /// Adds ports that have become readable to those that are polled.
-    fn mark_hot(&mut self, events: &Events, poll_succeeded: bool) {
+    fn mark_readable(&mut self, events: &Events, poll_succeeded: bool) {
         for event in events.iter().filter(|_| poll_succeeded) {
             if let Ok(port) = u16::try_from(event.token().0) {
                 mark_hot(&mut self.hot_ports, PortId(port));
@@ -320,12 +320,12 @@ impl<P: Pipeline> Worker<P> {
         if !is_local {
             return Ok(());
         }
-        let devices = self.engine.queue(port).map(Port::readiness).unwrap_or_default();
-        for device in &devices {
-            let result = watch(&self.poll, *device, port);
+        let readiness_fds = self.engine.queue(port).map(Port::readiness).unwrap_or_default();
+        for device in &readiness_fds {
+            let result = register_fd(&self.poll, *device, port);
             result.map_err(|error| WorkerError::Watch(self.worker, port, error))?;
         }
-        if devices.is_empty() {
+        if readiness_fds.is_empty() {
             self.always_polled_ports.push(port);
         } else {
             mark_hot(&mut self.hot_ports, port);
@@ -347,11 +347,11 @@ impl<P: Pipeline> Worker<P> {
     }
 
     fn now(&self) -> Nanos {
-        Nanos::from(self.origin.elapsed())
+        Nanos::from(self.clock_origin.elapsed())
     }
 }
 
-fn watch(poll: &Poll, device: BorrowedFd<'_>, port: PortId) -> io::Result<()> {
+fn register_fd(poll: &Poll, device: BorrowedFd<'_>, port: PortId) -> io::Result<()> {
     let token = Token(port.index());
     poll.registry().register(&mut SourceFd(&device.as_raw_fd()), token, Interest::READABLE)
 }

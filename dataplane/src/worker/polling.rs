@@ -36,10 +36,10 @@ const SATURATION_IDLE_DIVISOR: u64 = 8;
 
 #[derive(Debug)]
 pub(super) struct Polling {
-    linger: u64,
+    poll_time_ns: u64,
     /// Whether the last two batches came from different ports.
     ports_alternate: bool,
-    polls_longer: bool,
+    is_extended: bool,
     last_batch: (PortId, Nanos),
     idle_since: Option<Nanos>,
     has_slept: bool,
@@ -56,11 +56,11 @@ pub(super) struct Polling {
 
 impl Polling {
     pub(super) fn new(linger: Duration) -> Self {
-        let (linger, last_batch) = (Nanos::from(linger).0, (PortId(0), Nanos(0)));
+        let (poll_time_ns, last_batch) = (Nanos::from(linger).0, (PortId(0), Nanos(0)));
         Self {
-            linger,
+            poll_time_ns,
             ports_alternate: false,
-            polls_longer: false,
+            is_extended: false,
             last_batch,
             idle_since: None,
             has_slept: false,
@@ -74,23 +74,23 @@ impl Polling {
 
     pub(super) fn record_batch(&mut self, port: PortId, now: Nanos) {
         let (last_port, last_time) = std::mem::replace(&mut self.last_batch, (port, now));
-        let pause = now.since(last_time).0;
-        let is_short = pause <= self.linger.saturating_mul(SHORT_PAUSE_FACTOR);
+        let gap_ns = now.since(last_time).0;
+        let is_short_gap = gap_ns <= self.poll_time_ns.saturating_mul(SHORT_PAUSE_FACTOR);
         let has_slept = std::mem::take(&mut self.has_slept);
-        if self.polls_longer && (has_slept || !is_short) {
+        if self.is_extended && (has_slept || !is_short_gap) {
             self.backoff = (2 * self.backoff + 1).min(MAX_BACKOFF);
             self.skips_left = self.backoff;
-        } else if self.polls_longer && pause > self.linger {
+        } else if self.is_extended && gap_ns > self.poll_time_ns {
             self.backoff = self.backoff * 3 / 4;
         }
         self.ports_alternate = port != last_port;
-        let is_response = self.ports_alternate && is_short;
-        self.polls_longer = is_response && self.skips_left == 0;
+        let is_response = self.ports_alternate && is_short_gap;
+        self.is_extended = is_response && self.skips_left == 0;
         self.skips_left = self.skips_left.saturating_sub(is_response.into());
     }
 
     pub(super) const fn expects_response(&self) -> bool {
-        self.polls_longer
+        self.is_extended
     }
 
     pub(super) fn should_yield(&self, now: Nanos) -> bool {
@@ -133,7 +133,7 @@ impl Polling {
     pub(super) fn should_sleep(&mut self, was_busy: bool, now: Nanos) -> bool {
         let idle_start = self.idle_since.unwrap_or(now);
         let limit =
-            self.linger.saturating_mul(if self.polls_longer { EXTENSION_FACTOR } else { 1 });
+            self.poll_time_ns.saturating_mul(if self.is_extended { EXTENSION_FACTOR } else { 1 });
         let should_sleep =
             !was_busy && (now.since(idle_start).0 >= limit || now < self.suspended_until);
         self.idle_since = (!was_busy && !should_sleep).then_some(idle_start);
@@ -177,9 +177,9 @@ mod tests {
     #[test]
     fn extended_polling_backs_off_until_a_packet_arrives_in_time() {
         let mut polling = Polling::new(Duration::from_micros(20));
-        let extensions =
+        let extended_polls =
             polling_times(&mut polling, [1, 2], 230).into_iter().filter(|time| *time == 200);
-        assert!((1..20).contains(&extensions.count()));
+        assert!((1..20).contains(&extended_polls.count()));
         assert_eq!(polling_times(&mut polling, [1, 2], 67)[1025..], [67; 2975]);
     }
 

@@ -21,13 +21,13 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
             side.attach(&worker, Queue::new(side.port, sockets.remove(0)));
         }
         // Drops at a full socket are excluded, since a busy machine can cause them.
-        let own_drops = |Endpoint { counters, .. }: &Endpoint| {
+        let worker_drops = |Endpoint { counters, .. }: &Endpoint| {
             let counters = std::sync::Arc::clone(counters);
             let read = move || counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read();
             worker.ask(move |_| read()).unwrap()
         };
         // Record the initial drop counts, which include frames that a container sent before the other port was attached.
-        let drops_at_start = sides.each_ref().map(own_drops);
+        let drops_at_start = sides.each_ref().map(worker_drops);
         for to in addresses(2) {
             check_echo(&sides, to);
             let max_len = worker
@@ -36,12 +36,12 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
             assert_eq!(max_len > mtu as usize + 14, offloads, "{max_len} bytes to {to}, MTU {mtu}");
         }
         assert_eq!(
-            sides.each_ref().map(own_drops),
+            sides.each_ref().map(worker_drops),
             drops_at_start,
             "MTU {mtu}, offloads {offloads}"
         );
         assert_eq!(
-            sides.each_ref().map(|side| side.container.run(bad_segments)),
+            sides.each_ref().map(|side| side.container.run(tcp_rx_errors)),
             [0, 0],
             "MTU {mtu}"
         );
@@ -49,7 +49,7 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
 }
 
 /// TCP segments that the kernel rejected, for example for their checksum.
-fn bad_segments() -> u64 {
+fn tcp_rx_errors() -> u64 {
     let table = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
     let mut rows = table.lines().filter(|row| row.starts_with("Tcp:")).map(|row| row.split(' '));
     let fields = rows.next().unwrap().zip(rows.next().unwrap());

@@ -14,7 +14,7 @@ use netdev::xdp::Program;
 use rustix::io::Errno;
 
 use crate::fixture::{
-    ALL_FRAMES, CrossConnect, Endpoint, check_echo, free_frames, pool, start_worker,
+    CrossConnect, Endpoint, POOL_SIZES, check_echo, free_frames, pool, start_worker,
 };
 use crate::test_netns::{Bpffs, Namespace, addresses, wait_until};
 
@@ -23,7 +23,7 @@ struct Fixture {
     worker: Handle<CrossConnect>,
     programs: [Program; 2],
     /// The handles to the kernel's socket statistics, for the ports that were opened last.
-    meters: Vec<Arc<Meter>>,
+    stats_handles: Vec<Arc<Meter>>,
     sides: [Endpoint; 2],
     umem: Umem,
     switch: Namespace,
@@ -43,12 +43,12 @@ impl Fixture {
         });
         let ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
         let (umem, worker) = (switch.run(|| Umem::register(ledger)).unwrap(), start_worker(pool));
-        Self { worker, programs, meters: Vec::new(), sides, umem, switch, _bpffs: bpffs }
+        Self { worker, programs, stats_handles: Vec::new(), sides, umem, switch, _bpffs: bpffs }
     }
 
     /// Opens an AF_XDP port on each veth, and attaches it to the worker.
     fn open(&mut self, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
-        self.meters.clear();
+        self.stats_handles.clear();
         for (side, program) in self.sides.iter().zip(&mut self.programs) {
             let mut queue = None;
             // Retry, because the kernel releases a device queue only some time after its last socket was closed.
@@ -58,7 +58,7 @@ impl Fixture {
             });
             let queue = queue.unwrap().unwrap();
             assert_eq!(queue.mode(), Mode::Copy);
-            self.meters.push(Arc::clone(queue.meter()));
+            self.stats_handles.push(Arc::clone(queue.meter()));
             program.insert_socket(0, queue.socket()).unwrap();
             side.attach(&self.worker, queue);
         }
@@ -78,10 +78,10 @@ impl Fixture {
     /// Closes the ports. Checks that the kernel reported no invalid descriptors, and that all frames are free.
     fn close(&self) {
         self.sides.iter().for_each(|side| self.worker.detach(side.port).unwrap());
-        for stats in self.meters.iter().map(|meter| meter.read()) {
+        for stats in self.stats_handles.iter().map(|meter| meter.read()) {
             assert_eq!((stats.tx_invalid, stats.foreign, stats.quarantined), (0, 0, 0));
         }
-        assert_eq!(free_frames(&self.worker), ALL_FRAMES);
+        assert_eq!(free_frames(&self.worker), POOL_SIZES);
     }
 
     /// Frames in = frames out + counted drops, at the worker's side of the ports.
@@ -108,8 +108,8 @@ fn check_tcp(mtu: u32, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
     for (index, Endpoint { counters, .. }) in fixture.sides.iter().enumerate() {
         wait_until(|| {
             // The port reads the kernel's drop counter only periodically.
-            let counted = counters.drops.of(drops::QUEUE_FULL).read();
-            let lost = fixture.meters[index].read().lost() - counted;
+            let counted_drops = counters.drops.of(drops::QUEUE_FULL).read();
+            let lost = fixture.stats_handles[index].read().lost() - counted_drops;
             fixture.programs[index].counters().unwrap().taken == counters.rx_packets.read() + lost
         });
     }

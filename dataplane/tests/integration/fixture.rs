@@ -18,7 +18,7 @@ use dataplane::worker::{Handle, Policy, WorkerSlot};
 use crate::test_netns::{Namespace, TIMEOUT};
 
 /// The numbers of small and of large buffers in a [`pool`].
-pub(crate) const ALL_FRAMES: (usize, usize) = (4099, 257);
+pub(crate) const POOL_SIZES: (usize, usize) = (4099, 257);
 
 /// Cross-connects the ports 0 and 1.
 #[derive(Default)]
@@ -71,7 +71,7 @@ impl Pipeline for CrossConnect {
 }
 
 pub(crate) fn pool() -> Pool {
-    let (small, runs) = ALL_FRAMES;
+    let (small, runs) = POOL_SIZES;
     Arena::create(Geometry { owners: 1, small, runs }).unwrap().remove(0)
 }
 

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use crate::packets::{GsoSpec, OffloadedFrame, any_spec, coalesce, naive_sum, segment_all};
 
 /// The maximum number of datagrams that are coalesced.
-const UDP_SEGMENTS: usize = 64;
+const MAX_UDP_SEGMENTS: usize = 64;
 
 /// Parses a segment with etherparse, and returns its IP ID, sequence number, TCP flags and payload. Panics if a checksum or a length is
 /// wrong.
@@ -125,7 +125,7 @@ proptest! {
             false => vec![(packet.clone(), *offload)],
         });
         prop_assert!(resegmented.map(|(frame, _)| frame).eq(segments.iter().map(|(frame, _)| frame.clone())));
-        let max_segments = if spec.udp { UDP_SEGMENTS } else { usize::MAX };
+        let max_segments = if spec.udp { MAX_UDP_SEGMENTS } else { usize::MAX };
         prop_assert_eq!(packets.len(), segments.len().div_ceil(max_segments));
         if (2..=max_segments).contains(&segments.len()) {
             prop_assert_eq!(&packets[0], &(frame, offload));
@@ -135,16 +135,16 @@ proptest! {
     #[test]
     fn gro_coalesces_smaller_gso_packets(spec in any_spec(), pieces in 1usize..20) {
         let size = usize::from(spec.gso_size) * pieces;
-        prop_assume!(size < 60_000 && spec.payload <= UDP_SEGMENTS * usize::from(spec.gso_size));
+        prop_assume!(size < 60_000 && spec.payload <= MAX_UDP_SEGMENTS * usize::from(spec.gso_size));
         let spec = GsoSpec { flags: spec.flags & !tcp::CWR, ..spec };
         let (frame, offload) = spec.build();
         // Split the packet into smaller GSO packets of `pieces` segments each.
         let large_offload = Offload { gso_size: u16::try_from(size).unwrap(), ..offload };
         let mut parts = segment_all(&frame, large_offload, Finish::Partial);
-        let headers = frame.len() - spec.payload;
+        let headers_len = frame.len() - spec.payload;
         let l3 = usize::from(offload.csum_start) - 20;
         for (ordinal, (part, offload_state)) in parts.iter_mut().enumerate() {
-            if part.len() - headers > usize::from(spec.gso_size) {
+            if part.len() - headers_len > usize::from(spec.gso_size) {
                 *offload_state = offload;
             }
             if !spec.v6 {
@@ -200,14 +200,14 @@ fn segmentation_rejects_malformed_headers() {
 fn failed_segment_write_leaves_the_buffer_unchanged() {
     let (frame, offload) = bulk_spec(false, true, 3).build();
     let plan = Segmentation::plan(&frame, offload).unwrap();
-    let needed = 14 + 40 + 32 + 1448;
-    assert_eq!((plan.count(), plan.segment_len()), (4, needed));
-    let mut slot = vec![0xee; needed - 1];
+    let needed_len = 14 + 40 + 32 + 1448;
+    assert_eq!((plan.count(), plan.segment_len()), (4, needed_len));
+    let mut slot = vec![0xee; needed_len - 1];
     let mut write =
         |index, frame: &[u8]| plan.write(index, frame, &mut slot, Finish::Complete).unwrap_err();
     assert_eq!(write(4, &frame), WriteError::NoSegment { index: 4, count: 4 });
-    let available = needed - 1;
-    assert_eq!(write(0, &frame), WriteError::TooSmall { needed, available });
+    let available = needed_len - 1;
+    assert_eq!(write(0, &frame), WriteError::TooSmall { needed: needed_len, available });
     assert_eq!(write(3, &frame[..frame.len() - 1]), WriteError::Shrank(frame.len() - 1));
     assert!(slot.iter().all(|byte| *byte == 0xee));
 }

@@ -16,7 +16,7 @@ use dataplane::time::Nanos;
 use dataplane::worker::WorkerSlot;
 use rtrb::RingBuffer;
 
-use crate::fixture::{ALL_FRAMES, CrossConnect, free_frames, pool, start_worker};
+use crate::fixture::{CrossConnect, POOL_SIZES, free_frames, pool, start_worker};
 use crate::test_netns::{TIMEOUT, wait_until};
 
 const IN_PORT: PortId = PortId(0);
@@ -119,7 +119,7 @@ fn worker_keeps_running_while_a_queue_closes() {
     let ((closing, close_started), (allow_close, may_close)) = (channel(), channel());
     let port = SlowClosingPort { frames: Vec::new(), closing, may_close };
     worker.attach(IN_PORT, Placement::Here(Box::new(port)), Arc::default()).unwrap();
-    let free_while_open = (ALL_FRAMES.0 - 67, ALL_FRAMES.1 - 1);
+    let free_while_open = (POOL_SIZES.0 - 67, POOL_SIZES.1 - 1);
     wait_until(|| free_frames(&worker) == free_while_open);
     thread::scope(|scope| {
         scope.spawn(|| worker.detach(IN_PORT).unwrap());
@@ -128,5 +128,5 @@ fn worker_keeps_running_while_a_queue_closes() {
         assert_eq!(free_frames(&worker), free_while_open);
         allow_close.send(()).unwrap();
     });
-    assert_eq!(free_frames(&worker), ALL_FRAMES);
+    assert_eq!(free_frames(&worker), POOL_SIZES);
 }

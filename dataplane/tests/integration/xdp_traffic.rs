@@ -27,7 +27,7 @@ const DATAGRAMS: u64 = 67;
 struct Host {
     index: u32,
     mac: MacAddr,
-    wire: OwnedFd,
+    peer_socket: OwnedFd,
     host_socket: UdpSocket,
     published_socket: UdpSocket,
 }
@@ -109,8 +109,8 @@ impl Host {
         wait_until(|| is_running(near.index) && is_running(far.index));
         let [host_socket, published_socket] =
             [HOST_PORT, PUBLISHED_PORT].map(|port| UdpSocket::bind((HOST_IP, port)).unwrap());
-        let wire = packet_socket("b0").unwrap();
-        Self { index: near.index, mac: near.mac, wire, host_socket, published_socket }
+        let peer_socket = packet_socket("b0").unwrap();
+        Self { index: near.index, mac: near.mac, peer_socket, host_socket, published_socket }
     }
 
     /// Checks that only the host's datagrams arrive. The redirected ones are sent first, so that none is still in flight at the check.
@@ -132,7 +132,7 @@ impl Host {
         // A virtio-net header without offloads.
         let mut frame = vec![0; size_of::<vnet::Header>()];
         packet.write(&mut frame, &[7; 100]).unwrap();
-        assert_eq!(rustix::io::write(&self.wire, &frame), Ok(frame.len()));
+        assert_eq!(rustix::io::write(&self.peer_socket, &frame), Ok(frame.len()));
     }
 }
 

@@ -15,7 +15,7 @@ pub const REQUEST: u16 = 1;
 pub const REPLY: u16 = 2;
 
 /// `ar$hrd` of Ethernet.
-const ETHERNET: u16 = 1;
+const HTYPE_ETHERNET: u16 = 1;
 
 /// An ARP packet of RFC 826 with the address lengths of Ethernet and IPv4, 28 bytes.
 #[derive(
@@ -47,7 +47,7 @@ impl Packet {
     /// Whether the address spaces are Ethernet and IPv4, so that the other fields are valid.
     #[inline]
     pub fn is_ethernet_ipv4(&self) -> bool {
-        self.hardware_type.get() == ETHERNET
+        self.hardware_type.get() == HTYPE_ETHERNET
             && self.protocol_type.get() == ethernet::IPV4
             && (self.hardware_length, self.protocol_length) == (6, 4)
     }
@@ -81,7 +81,7 @@ impl Packet {
     #[inline]
     pub fn request(mac: MacAddr, sender: Ipv4Addr, target: Ipv4Addr) -> Self {
         Self {
-            hardware_type: U16::new(ETHERNET),
+            hardware_type: U16::new(HTYPE_ETHERNET),
             protocol_type: U16::new(ethernet::IPV4),
             hardware_length: 6,
             protocol_length: 4,

@@ -19,15 +19,15 @@ const PART_PAYLOAD: usize = 0xffff - 120;
 const L3: usize = ethernet::HEADER_LEN;
 
 /// The length and the first bytes of the IPv6 hop-by-hop header with the jumbo payload option, which many kernels add (RFC 2675, 2).
-const JUMBO_LEN: usize = 8;
+const JUMBO_HEADER_LEN: usize = 8;
 const JUMBO_BEFORE_TCP: [u8; 4] = [protocol::TCP, 0, 0xc2, 4];
 
 /// A valid BIG TCP packet.
 #[derive(Debug, Clone, Copy)]
 pub struct BigPacket<'f> {
     /// The Ethernet and IP headers, without the hop-by-hop one.
-    network: &'f [u8],
-    transport: &'f [u8],
+    l2_l3_headers: &'f [u8],
+    tcp_header: &'f [u8],
     payload: &'f [u8],
     offload: Offload,
 }
@@ -55,20 +55,20 @@ impl<'f> BigPacket<'f> {
                 (header, rest)
                     if header.next_header == 0 && rest.starts_with(&JUMBO_BEFORE_TCP) =>
                 {
-                    (ipv6::HEADER_LEN, JUMBO_LEN)
+                    (ipv6::HEADER_LEN, JUMBO_HEADER_LEN)
                 }
                 _ => return None,
             },
             _ => return None,
         };
-        let (network, l4) = (frame.get(..L3 + ip_len)?, L3 + ip_len + jumbo_len);
+        let (l2_l3_headers, l4) = (frame.get(..L3 + ip_len)?, L3 + ip_len + jumbo_len);
         let (header, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
-        let (transport, payload) = frame[l4..].split_at_checked(header.length()?)?;
+        let (tcp_header, payload) = frame[l4..].split_at_checked(header.length()?)?;
         let is_valid = offload.checksum == Checksum::Partial
             && (offload.csum_start.into(), offload.csum_offset) == (l4, tcp::CHECKSUM_OFFSET)
             && (1..=PART_PAYLOAD).contains(&offload.gso_size.into());
-        let offload = Offload { csum_start: network.len().try_into().ok()?, ..offload };
-        is_valid.then_some(Self { network, transport, payload, offload })
+        let offload = Offload { csum_start: l2_l3_headers.len().try_into().ok()?, ..offload };
+        is_valid.then_some(Self { l2_l3_headers, tcp_header, payload, offload })
     }
 
     /// The ordinary GSO packets into which it is split, in order.
@@ -90,16 +90,16 @@ impl Part<'_> {
     /// The length of this GSO packet's Ethernet frame, in bytes.
     #[expect(clippy::len_without_is_empty, reason = "a part always has headers")]
     pub fn len(&self) -> usize {
-        self.whole.network.len() + self.whole.transport.len() + self.payload.len()
+        self.whole.l2_l3_headers.len() + self.whole.tcp_header.len() + self.payload.len()
     }
 
     /// Writes this GSO packet into `frame`, which must have exactly its length, and returns its offload state.
     pub fn write(&self, frame: &mut [u8]) -> Option<Offload> {
-        let BigPacket { network, transport, offload, .. } = self.whole;
-        let (headers, l4) = frame.split_at_mut_checked(network.len())?;
-        headers.copy_from_slice(network);
-        l4[..transport.len()].copy_from_slice(transport);
-        l4[transport.len()..].copy_from_slice(self.payload);
+        let BigPacket { l2_l3_headers, tcp_header, offload, .. } = self.whole;
+        let (headers, l4) = frame.split_at_mut_checked(l2_l3_headers.len())?;
+        headers.copy_from_slice(l2_l3_headers);
+        l4[..tcp_header.len()].copy_from_slice(tcp_header);
+        l4[tcp_header.len()..].copy_from_slice(self.payload);
         let (ip, l4_len) = (&mut headers[L3..], u16::try_from(l4.len()).ok()?);
         let pseudo = if offload.gso == Gso::Tcp4 {
             let total_len = l4_len.checked_add(ip.len().try_into().ok()?)?;
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn big_tcp_packet_splits_into_valid_packets_with_the_whole_payload() {
         let payload: Vec<u8> = (0..=250).cycle().take(135 * 1448 + 67).collect();
-        for (gso, jumbo) in [(Gso::Tcp4, 0), (Gso::Tcp6, 0), (Gso::Tcp6, JUMBO_LEN)] {
+        for (gso, jumbo) in [(Gso::Tcp4, 0), (Gso::Tcp6, 0), (Gso::Tcp6, JUMBO_HEADER_LEN)] {
             let (frame, offload) = big_packet(gso, jumbo, &payload);
             assert!(is_big(&frame, frame.len(), gso));
             let (mut received, mut kinds) = (Vec::new(), Vec::new());

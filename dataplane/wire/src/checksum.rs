@@ -28,7 +28,7 @@ pub fn pseudo_v6(source: &[u8; 16], destination: &[u8; 16], protocol: u8, length
 
 /// The pseudo-header sum of the IP packet in `frame`, whose header offsets are `layers`, for a layer 4 length of `length` bytes.
 #[inline]
-pub(super) fn pseudo(frame: &[u8], layers: &Layers, length: u16) -> Sum {
+pub(super) fn pseudo_sum(frame: &[u8], layers: &Layers, length: u16) -> Sum {
     let packet = frame.get(layers.l3..).unwrap_or_default();
     let sum = match layers.version {
         Version::V4 => ipv4::Header::ref_from_prefix(packet).ok().map(|(ip, _)| {
@@ -92,7 +92,7 @@ pub fn verify(frame: &[u8], layers: &Layers) -> bool {
         (protocol::UDP, version) => verify_udp(frame, layers, layer4, version),
         (protocol::ICMP, Version::V4) => Sum::of(layer4).is_right(),
         (protocol::TCP, _) | (protocol::ICMPV6, Version::V6) => {
-            pseudo(frame, layers, length).combine(Sum::of(layer4)).is_right()
+            pseudo_sum(frame, layers, length).combine(Sum::of(layer4)).is_right()
         }
         _ => false,
     }
@@ -108,7 +108,7 @@ fn verify_udp(frame: &[u8], layers: &Layers, layer4: &[u8], version: Version) ->
     let length = header.length.get();
     match layer4.get(..usize::from(length)) {
         Some(datagram) if datagram.len() >= udp::HEADER_LEN => {
-            pseudo(frame, layers, length).combine(Sum::of(datagram)).is_right()
+            pseudo_sum(frame, layers, length).combine(Sum::of(datagram)).is_right()
         }
         _ => false,
     }
@@ -257,9 +257,9 @@ mod tests {
                 _ => 2,
             };
             let length = u16::try_from(layers.end - layers.l4).unwrap();
-            let seed = if layers.protocol == protocol::ICMP { Sum::ZERO } else { pseudo(&frame, &layers, length) };
+            let pseudo_header_sum = if layers.protocol == protocol::ICMP { Sum::ZERO } else { pseudo_sum(&frame, &layers, length) };
             let (mut completed, mut offload) = (frame.clone(), partial(layers.l4.try_into().unwrap(), csum_offset));
-            completed[layers.l4 + usize::from(csum_offset)..][..2].copy_from_slice(&seed.fold().to_bytes());
+            completed[layers.l4 + usize::from(csum_offset)..][..2].copy_from_slice(&pseudo_header_sum.fold().to_bytes());
             complete(&mut completed, &mut offload).unwrap();
             prop_assert_eq!(&completed, &frame);
             prop_assert_eq!(offload, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });

@@ -39,8 +39,8 @@ pub struct Run {
     /// The first segment's offload state, which applies if nothing is coalesced with it.
     offload: Offload,
     /// Payload bytes of all segments.
-    bytes: usize,
-    identifications: Ipv4IdSequence,
+    payload_len: usize,
+    ip_ids: Ipv4IdSequence,
     /// PSH and FIN of the last segment.
     final_flags: u8,
     has_ended: bool,
@@ -79,7 +79,7 @@ impl Run {
         // Ethernet padding after the first segment would end up in the middle of the GSO packet.
         let is_unpadded = head.layers.end == frame.len();
         let is_open =
-            head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.segment_size == 0;
+            head.flags & (tcp::PSH | tcp::FIN) == 0 && head.payload_len() % head.segment_size == 0;
         if !is_unpadded || !is_open || !has_valid_checksums(frame, &head.layers, offload) {
             return None;
         }
@@ -92,8 +92,8 @@ impl Run {
             headers,
             head,
             offload,
-            bytes: head.bytes(),
-            identifications: Ipv4IdSequence::first(frame, &head),
+            payload_len: head.payload_len(),
+            ip_ids: Ipv4IdSequence::first(frame, &head),
             final_flags: 0,
             has_ended: false,
         })
@@ -111,17 +111,17 @@ impl Run {
     /// payload is copied there.
     #[inline]
     pub fn append(&mut self, frame: &[u8], merged: &mut [u8]) -> bool {
-        let room = merged.get_mut(self.frame_len()..).unwrap_or_default();
+        let free_space = merged.get_mut(self.frame_len()..).unwrap_or_default();
         let copy_and_verify = |next: &Segment| {
             let Layers { l4, end, protocol, .. } = next.layers;
             let (header, payload) = (&frame[l4..next.payload], &frame[next.payload..end]);
-            let sum = checksum::pseudo(frame, &next.layers, to_u16(end - l4));
+            let sum = checksum::pseudo_sum(frame, &next.layers, to_u16(end - l4));
             protocol == protocol::TCP
-                && payload.len() <= room.len()
+                && payload.len() <= free_space.len()
                 && has_valid_ip_header(frame, &next.layers)
                 && sum
                     .combine(Sum::of(header))
-                    .combine(checksum::copy_and_sum(payload, room))
+                    .combine(checksum::copy_and_sum(payload, free_space))
                     .is_right()
         };
         self.accept_if(frame, Offload::PLAIN, copy_and_verify).is_some()
@@ -139,21 +139,21 @@ impl Run {
             return None;
         }
         let next = Segment::of(frame, offload)?;
-        let bytes = self.bytes + next.bytes();
+        let bytes = self.payload_len + next.payload_len();
         let fits = next.layers.l4 == self.head.layers.l4
             && next.payload == self.head.payload
             && self.is_next_segment(&next)
             && self.head.payload + bytes <= MAX_FRAME_LEN
             && (next.gso != Gso::Udp || bytes <= self.head.segment_size * MAX_DATAGRAMS)
             && self.same_flow(frame);
-        let identifications = self.identifications.followed_by(frame, &next)?;
+        let ip_ids = self.ip_ids.followed_by(frame, &next)?;
         if !fits || !is_valid(&next) {
             return None;
         }
-        self.identifications = identifications;
-        self.bytes = bytes;
+        self.ip_ids = ip_ids;
+        self.payload_len = bytes;
         self.final_flags = next.flags & (tcp::PSH | tcp::FIN);
-        self.has_ended = self.final_flags != 0 || next.bytes() % self.head.segment_size != 0;
+        self.has_ended = self.final_flags != 0 || next.payload_len() % self.head.segment_size != 0;
         Some(next.payload..next.layers.end)
     }
 
@@ -172,7 +172,7 @@ impl Run {
     /// Length of the GSO packet: the head and all payloads behind it, in bytes.
     #[inline(always)]
     pub const fn frame_len(&self) -> usize {
-        self.head.payload + self.bytes
+        self.head.payload + self.payload_len
     }
 
     /// Rewrites the headers of `head`, the frame that started the run, for the whole GSO packet,
@@ -182,13 +182,13 @@ impl Run {
     /// now verified.
     #[inline]
     pub fn finish(self, head: &mut [u8]) -> Offload {
-        if self.bytes == self.head.bytes() {
+        if self.payload_len == self.head.payload_len() {
             return self.offload;
         }
         let Segment { layers, gso, payload, segment_size, .. } = self.head;
-        let l4_len = to_u16(payload - layers.l4 + self.bytes);
-        let pseudo_header_sum = checksum::pseudo(head, &layers, l4_len).fold();
-        set_length(head, &layers, l4_len);
+        let l4_len = to_u16(payload - layers.l4 + self.payload_len);
+        let pseudo_header_sum = checksum::pseudo_sum(head, &layers, l4_len).fold();
+        set_ip_length(head, &layers, l4_len);
         let transport = head.get_mut(layers.l4..).unwrap_or_default();
         let csum_offset = if gso == Gso::Udp {
             finish_udp(transport, l4_len, pseudo_header_sum)
@@ -208,10 +208,10 @@ impl Run {
     /// version needs no check, because the ethertype is compared with the other header fields.
     #[inline(always)]
     fn is_next_segment(&self, next: &Segment) -> bool {
-        let is_gso = next.bytes() > next.segment_size;
+        let is_gso = next.payload_len() > next.segment_size;
         let next_sequence = match self.head.gso {
             Gso::Udp => 0,
-            _ => self.head.sequence_number.wrapping_add(to_u32(self.bytes)),
+            _ => self.head.sequence_number.wrapping_add(to_u32(self.payload_len)),
         };
         next.gso == self.head.gso
             && next.sequence_number == next_sequence
@@ -229,12 +229,12 @@ impl Run {
             return false;
         };
         let same_network = match version {
-            Version::V4 => equal_except(&head_bytes[l3..l4], &next_bytes[l3..l4], blank_ipv4),
-            Version::V6 => equal_except(&head_bytes[l3..l4], &next_bytes[l3..l4], blank_ipv6),
+            Version::V4 => equal_except(&head_bytes[l3..l4], &next_bytes[l3..l4], masked_ipv4),
+            Version::V6 => equal_except(&head_bytes[l3..l4], &next_bytes[l3..l4], masked_ipv6),
         };
         let same_transport = match self.head.gso {
-            Gso::Udp => equal_except(&head_bytes[l4..], &next_bytes[l4..], blank_udp),
-            _ => equal_except(&head_bytes[l4..], &next_bytes[l4..], blank_tcp),
+            Gso::Udp => equal_except(&head_bytes[l4..], &next_bytes[l4..], masked_udp),
+            _ => equal_except(&head_bytes[l4..], &next_bytes[l4..], masked_tcp),
         };
         head_bytes[..l3] == next_bytes[..l3] && same_network && same_transport
     }
@@ -264,14 +264,14 @@ impl Segment {
     #[inline(always)]
     fn of_tcp(frame: &[u8], layers: Layers, gso: Gso) -> Option<Self> {
         let (header, _) = tcp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
-        let payload = layers.l4 + header.length()?;
+        let payload_start = layers.l4 + header.length()?;
         let has_plain_flags =
             header.has(tcp::ACK) && !header.has(tcp::SYN | tcp::RST | tcp::URG | tcp::CWR);
-        (has_plain_flags && payload < layers.end).then(|| Self {
+        (has_plain_flags && payload_start < layers.end).then(|| Self {
             layers,
             gso,
-            payload,
-            segment_size: layers.end - payload,
+            payload: payload_start,
+            segment_size: layers.end - payload_start,
             sequence_number: header.sequence_number.get(),
             flags: header.flags,
         })
@@ -281,13 +281,13 @@ impl Segment {
     #[inline(always)]
     fn of_udp(frame: &[u8], layers: Layers) -> Option<Self> {
         let (header, _) = udp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
-        let payload = layers.l4 + udp::HEADER_LEN;
-        let is_whole = layers.l4 + usize::from(header.length.get()) == layers.end;
-        (is_whole && payload < layers.end && header.checksum.get() != 0).then(|| Self {
+        let payload_start = layers.l4 + udp::HEADER_LEN;
+        let length_matches = layers.l4 + usize::from(header.length.get()) == layers.end;
+        (length_matches && payload_start < layers.end && header.checksum.get() != 0).then(|| Self {
             layers,
             gso: Gso::Udp,
-            payload,
-            segment_size: layers.end - payload,
+            payload: payload_start,
+            segment_size: layers.end - payload_start,
             sequence_number: 0,
             flags: 0,
         })
@@ -309,14 +309,14 @@ impl Segment {
             self.segment_size = usize::from(offload.gso_size);
             // An unverified GSO packet is not coalesced: its checksum field does not validate its individual segments.
             let is_valid =
-                offload.gso == self.gso && (1..=self.bytes()).contains(&self.segment_size);
+                offload.gso == self.gso && (1..=self.payload_len()).contains(&self.segment_size);
             return (is_valid && offload.checksum != Checksum::Unverified).then_some(self);
         }
         Some(self)
     }
 
     #[inline(always)]
-    const fn bytes(&self) -> usize {
+    const fn payload_len(&self) -> usize {
         self.layers.end - self.payload
     }
 }
@@ -324,9 +324,9 @@ impl Segment {
 impl Ipv4IdSequence {
     #[inline]
     fn first(frame: &[u8], head: &Segment) -> Self {
-        let segments = head.bytes().div_ceil(head.segment_size);
-        let last_id = identification(frame, &head.layers).wrapping_add(to_u16(segments - 1));
-        Self { last_id, is_constant: (segments > 1).then_some(false) }
+        let segment_count = head.payload_len().div_ceil(head.segment_size);
+        let last_id = identification(frame, &head.layers).wrapping_add(to_u16(segment_count - 1));
+        Self { last_id, is_constant: (segment_count > 1).then_some(false) }
     }
 
     /// The IPv4 ID state after adding `next`; `None` if its ID is neither the next in sequence nor a permitted repeat (with DF).
@@ -335,14 +335,14 @@ impl Ipv4IdSequence {
         if next.layers.version == Version::V6 {
             return Some(self);
         }
-        let segments = next.bytes().div_ceil(next.segment_size);
+        let segment_count = next.payload_len().div_ceil(next.segment_size);
         let first_id = identification(frame, &next.layers);
-        let last_id = first_id.wrapping_add(to_u16(segments - 1));
+        let last_id = first_id.wrapping_add(to_u16(segment_count - 1));
         if self.is_constant != Some(true) && first_id == self.last_id.wrapping_add(1) {
             return Some(Self { last_id, is_constant: Some(false) });
         }
         let may_be_constant =
-            self.is_constant != Some(false) && segments == 1 && dont_fragment(frame, next);
+            self.is_constant != Some(false) && segment_count == 1 && dont_fragment(frame, next);
         (may_be_constant && first_id == self.last_id)
             .then_some(Self { last_id, is_constant: Some(true) })
     }
@@ -378,23 +378,23 @@ where
 }
 
 #[inline(always)]
-fn blank_ipv4(header: &ipv4::Header) -> ipv4::Header {
+fn masked_ipv4(header: &ipv4::Header) -> ipv4::Header {
     let (total_length, identification, header_checksum) = (U16::ZERO, U16::ZERO, U16::ZERO);
     ipv4::Header { total_length, identification, header_checksum, ..*header }
 }
 
 #[inline(always)]
-fn blank_ipv6(header: &ipv6::Header) -> ipv6::Header {
+fn masked_ipv6(header: &ipv6::Header) -> ipv6::Header {
     ipv6::Header { payload_length: U16::ZERO, ..*header }
 }
 
 #[inline(always)]
-fn blank_udp(header: &udp::Header) -> udp::Header {
+fn masked_udp(header: &udp::Header) -> udp::Header {
     udp::Header { length: U16::ZERO, checksum: U16::ZERO, ..*header }
 }
 
 #[inline(always)]
-fn blank_tcp(header: &tcp::Header) -> tcp::Header {
+fn masked_tcp(header: &tcp::Header) -> tcp::Header {
     let flags = header.flags & !(tcp::PSH | tcp::FIN);
     tcp::Header { sequence_number: U32::ZERO, checksum: U16::ZERO, flags, ..*header }
 }
@@ -418,7 +418,7 @@ fn dont_fragment(frame: &[u8], segment: &Segment) -> bool {
 
 /// Sets the length in the IP header for `l4_len` bytes behind it.
 #[inline(always)]
-fn set_length(frame: &mut [u8], layers: &Layers, l4_len: u16) {
+fn set_ip_length(frame: &mut [u8], layers: &Layers, l4_len: u16) {
     let packet = frame.get_mut(layers.l3..).unwrap_or_default();
     match layers.version {
         Version::V4 => {

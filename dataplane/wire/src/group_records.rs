@@ -51,7 +51,7 @@ pub enum Interest {
 pub(super) struct QueryTail {
     pub(super) flags: u8,
     pub(super) interval: u8,
-    pub(super) sources: U16,
+    pub(super) source_count: U16,
 }
 
 /// The header of an IGMPv3 or MLDv2 report (RFC 3376, 4.2; RFC 3810, 5.2).
@@ -64,7 +64,7 @@ struct Report {
     reserved: u8,
     checksum: U16,
     reserved2: U16,
-    records: U16,
+    record_count: U16,
 }
 
 /// The header of a group record. Source addresses and auxiliary data follow.
@@ -75,7 +75,7 @@ struct Report {
 struct GroupRecord<const OCTETS: usize> {
     kind: u8,
     /// The length of the auxiliary data, in 4-byte words.
-    auxiliary: u8,
+    aux_words: u8,
     sources: U16,
     group: [u8; OCTETS],
 }
@@ -96,10 +96,10 @@ pub(super) fn read_report<const OCTETS: usize>(
 ) -> Option<Vec<Record>> {
     let (report, mut rest) = Report::ref_from_prefix(message).ok()?;
     let mut records = Vec::new();
-    for _ in 0..report.records.get() {
+    for _ in 0..report.record_count.get() {
         let (record, tail) = GroupRecord::ref_from_prefix(rest).ok()?;
         let sources = record.sources.get();
-        rest = tail.get(OCTETS * usize::from(sources) + 4 * usize::from(record.auxiliary)..)?;
+        rest = tail.get(OCTETS * usize::from(sources) + 4 * usize::from(record.aux_words)..)?;
         let group = group(record.group)?;
         records.extend(interest_of(record.kind, sources).map(|wish| Record { group, wish }));
     }
@@ -115,12 +115,12 @@ pub(super) fn write_report<const OCTETS: usize>(
     let (mut body, mut count) = (Vec::new(), 0);
     for (interest, group) in records {
         let (kind, sources) = (record_kind(interest, is_change), U16::ZERO);
-        let record = GroupRecord { kind, auxiliary: 0, sources, group };
+        let record = GroupRecord { kind, aux_words: 0, sources, group };
         body.extend_from_slice(record.as_bytes());
         count += 1;
     }
-    let (checksum, reserved2, records) = (U16::ZERO, U16::ZERO, U16::new(count));
-    let report = Report { kind, reserved: 0, checksum, reserved2, records };
+    let (checksum, reserved2, record_count) = (U16::ZERO, U16::ZERO, U16::new(count));
+    let report = Report { kind, reserved: 0, checksum, reserved2, record_count };
     [report.as_bytes(), &body].concat()
 }
 

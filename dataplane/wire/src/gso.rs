@@ -66,14 +66,14 @@ pub enum WriteError {
 /// A segmentation plan: what the segments of one GSO packet have in common.
 #[derive(Clone, Copy, Debug)]
 pub struct Segmentation {
-    network: IpFields,
-    transport: TransportFields,
+    ip_fields: IpFields,
+    l4_fields: TransportFields,
     l3: usize,
     l4: usize,
     payload: usize,
-    end: usize,
+    payload_end: usize,
     gso_size: usize,
-    count: usize,
+    segment_count: usize,
 }
 
 /// The per-segment fields of the IP header.
@@ -109,24 +109,24 @@ impl Segmentation {
         let layers = Layers::of(frame).ok_or(SegmentationError::NotIp(frame.len()))?;
         check_protocol(offload.gso, &layers)?;
         check_checksum(offload, &layers)?;
-        let (transport, header) = TransportFields::plan(frame, &layers)?;
-        let payload = layers.l4 + header;
+        let (l4_fields, header) = TransportFields::plan(frame, &layers)?;
+        let payload_start = layers.l4 + header;
         let gso_size = usize::from(offload.gso_size);
         if gso_size == 0 {
             return Err(SegmentationError::NoSize);
         }
-        if payload >= layers.end {
+        if payload_start >= layers.end {
             return Err(SegmentationError::Empty);
         }
         Ok(Self {
-            network: IpFields::plan(frame, &layers)?,
-            transport,
+            ip_fields: IpFields::plan(frame, &layers)?,
+            l4_fields,
             l3: layers.l3,
             l4: layers.l4,
-            payload,
-            end: layers.end,
+            payload: payload_start,
+            payload_end: layers.end,
             gso_size,
-            count: (layers.end - payload).div_ceil(gso_size),
+            segment_count: (layers.end - payload_start).div_ceil(gso_size),
         })
     }
 
@@ -134,18 +134,18 @@ impl Segmentation {
     /// of one byte, so bound it where senders are not trusted.
     #[inline(always)]
     pub const fn count(&self) -> usize {
-        self.count
+        self.segment_count
     }
 
     /// Length of all segments together, in bytes from their Ethernet headers on.
     pub const fn total_len(&self) -> usize {
-        self.payload * self.count + self.end - self.payload
+        self.payload * self.segment_count + self.payload_end - self.payload
     }
 
     /// Length of the longest segment, in bytes from its Ethernet header on.
     #[inline]
     pub fn segment_len(&self) -> usize {
-        self.payload + self.gso_size.min(self.end - self.payload)
+        self.payload + self.gso_size.min(self.payload_end - self.payload)
     }
 
     /// Writes segment `index` of the planned `frame` to the start of `buffer`; returns its length
@@ -162,7 +162,7 @@ impl Segmentation {
         buffer: &mut [u8],
         finish: Finish,
     ) -> Result<(usize, Offload), WriteError> {
-        let payload = self.payload_of(index)?;
+        let payload = self.payload_range(index)?;
         let needed = self.payload + payload.len();
         let (Some(headers), Some(source)) = (frame.get(..self.payload), frame.get(payload)) else {
             return Err(WriteError::Shrank(frame.len()));
@@ -184,12 +184,12 @@ impl Segmentation {
 
     /// Where the payload of segment `index` lies in the GSO packet.
     #[inline(always)]
-    fn payload_of(&self, index: usize) -> Result<Range<usize>, WriteError> {
-        if index >= self.count {
-            return Err(WriteError::NoSegment { index, count: self.count });
+    fn payload_range(&self, index: usize) -> Result<Range<usize>, WriteError> {
+        if index >= self.segment_count {
+            return Err(WriteError::NoSegment { index, count: self.segment_count });
         }
         let start = self.payload + index * self.gso_size;
-        Ok(start..self.end.min(start + self.gso_size))
+        Ok(start..self.payload_end.min(start + self.gso_size))
     }
 
     /// Rewrites the headers for segment `index`, whose payload has `length` bytes. `payload` is the payload's checksum
@@ -203,10 +203,10 @@ impl Segmentation {
         else {
             return;
         };
-        self.network.patch(network, index, l4_len);
+        self.ip_fields.patch(network, index, l4_len);
         let position =
-            Position { index, is_last: index + 1 == self.count, gso_size: self.gso_size };
-        self.transport.patch(transport, position, l4_len, payload);
+            Position { index, is_last: index + 1 == self.segment_count, gso_size: self.gso_size };
+        self.l4_fields.patch(transport, position, l4_len, payload);
     }
 
     #[inline(always)]
@@ -216,7 +216,7 @@ impl Segmentation {
             Finish::Partial => Offload {
                 checksum: Checksum::Partial,
                 csum_start: to_u16(self.l4),
-                csum_offset: self.transport.csum_offset(),
+                csum_offset: self.l4_fields.csum_offset(),
                 ..Offload::PLAIN
             },
         }
@@ -270,7 +270,7 @@ impl TransportFields {
     /// Parses the TCP or UDP header, and returns its per-segment fields and its length in bytes.
     fn plan(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
         let layer4 = frame.get(layers.l4..layers.end).unwrap_or_default();
-        let pseudo = checksum::pseudo(frame, layers, 0);
+        let pseudo = checksum::pseudo_sum(frame, layers, 0);
         let result = match layers.protocol {
             protocol::TCP => Self::plan_tcp(layer4, pseudo),
             _ => Self::plan_udp(layer4, pseudo),
@@ -296,8 +296,8 @@ impl TransportFields {
         let common_sum = pseudo
             .combine(Sum::word(header.source_port.get()))
             .combine(Sum::word(header.destination_port.get()));
-        let is_whole = usize::from(header.length.get()) == layer4.len();
-        is_whole.then_some((Self::Udp { pseudo, common_sum }, udp::HEADER_LEN))
+        let length_matches = usize::from(header.length.get()) == layer4.len();
+        length_matches.then_some((Self::Udp { pseudo, common_sum }, udp::HEADER_LEN))
     }
 
     #[inline(always)]
@@ -315,7 +315,7 @@ impl TransportFields {
             Self::Tcp { sequence_number, data_offset, flags, pseudo, common_sum } => {
                 let Ok((header, _)) = tcp::Header::mut_from_prefix(header) else { return };
                 let sequence = sequence_number.wrapping_add(position.sequence_offset());
-                let flags = flags & position.flags();
+                let flags = flags & position.tcp_flag_mask();
                 header.sequence_number = U32::new(sequence);
                 header.flags = flags;
                 header.checksum = match payload {
@@ -357,7 +357,7 @@ impl Position {
     /// The mask of TCP flags that this segment keeps: CWR only in the first (RFC 3168, 6.1.2), FIN
     /// and PSH only in the last.
     #[inline(always)]
-    const fn flags(self) -> u8 {
+    const fn tcp_flag_mask(self) -> u8 {
         let cwr_mask = if self.index == 0 { 0xff } else { !tcp::CWR };
         let fin_mask = if self.is_last { 0xff } else { !(tcp::FIN | tcp::PSH) };
         cwr_mask & fin_mask

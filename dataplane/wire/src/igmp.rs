@@ -93,7 +93,7 @@ pub fn query(group: Option<Ipv4Addr>, max_response: Duration, interval: u8) -> V
     let tenths = u8::try_from(max_response.as_millis() / 100).unwrap_or(127).min(127);
     let group = group.unwrap_or(Ipv4Addr::UNSPECIFIED).octets();
     let header = Header { kind: QUERY, max_resp: tenths, checksum: U16::ZERO, group };
-    let tail = QueryTail { flags: 2, interval: interval.min(127), sources: U16::ZERO };
+    let tail = QueryTail { flags: 2, interval: interval.min(127), source_count: U16::ZERO };
     with_checksum([header.as_bytes(), tail.as_bytes()].concat())
 }
 

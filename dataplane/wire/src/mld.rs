@@ -103,7 +103,7 @@ pub fn query(group: Option<Ipv6Addr>, max_response: Duration, interval: u8) -> V
         reserved: U16::ZERO,
         group: group.unwrap_or(Ipv6Addr::UNSPECIFIED).octets(),
     };
-    let tail = QueryTail { flags: 2, interval: interval.min(127), sources: U16::ZERO };
+    let tail = QueryTail { flags: 2, interval: interval.min(127), source_count: U16::ZERO };
     [header.as_bytes(), tail.as_bytes()].concat()
 }
 

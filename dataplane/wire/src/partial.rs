@@ -8,7 +8,7 @@
 
 use zerocopy::FromBytes;
 
-use super::checksum::{complete, pseudo, verify};
+use super::checksum::{complete, pseudo_sum, verify};
 use super::layers::Layers;
 use super::{ethernet, protocol, tcp, udp, vxlan};
 use crate::offload::{Checksum, Offload};
@@ -82,7 +82,7 @@ fn find_pseudo_header_sum(frame: &[u8], offset: usize) -> Option<(Layers, Offloa
     let layers = Layers::of(frame).filter(|layers| !layers.fragment)?;
     let (csum_offset, length) = checksum_field(frame, &layers)?;
     let checksum_bytes = frame.get(layers.l4 + usize::from(csum_offset)..)?.first_chunk()?;
-    if *checksum_bytes != pseudo(frame, &layers, length).fold().to_bytes() {
+    if *checksum_bytes != pseudo_sum(frame, &layers, length).fold().to_bytes() {
         return None;
     }
     let (checksum, csum_start) = (Checksum::Partial, u16::try_from(offset + layers.l4).ok()?);
@@ -165,7 +165,7 @@ mod tests {
             let mut frame = self.complete();
             let layers = Layers::of(&frame).unwrap();
             let (csum_offset, length) = checksum_field(&frame, &layers).unwrap();
-            let sum = pseudo(&frame, &layers, length).fold().to_bytes();
+            let sum = pseudo_sum(&frame, &layers, length).fold().to_bytes();
             let field_start = layers.l4 + usize::from(csum_offset);
             frame[field_start..field_start + 2].copy_from_slice(&sum);
             (frame, testing::partial(layers.l4.try_into().unwrap(), csum_offset))

@@ -121,8 +121,8 @@ impl Sum {
 /// carries can be recovered from `high`, the sum of the words' upper halves.
 #[derive(Clone, Copy, Default)]
 struct LaneSums {
-    total: [u64; BLOCK_LEN / 8],
-    high: [u64; BLOCK_LEN / 8],
+    wrapping_sums: [u64; BLOCK_LEN / 8],
+    high_half_sums: [u64; BLOCK_LEN / 8],
 }
 
 // The loops are functions of their own that return the lanes in memory: LLVM vectorises them only
@@ -130,28 +130,28 @@ struct LaneSums {
 impl LaneSums {
     #[inline(never)]
     fn of(blocks: &[[u8; BLOCK_LEN]]) -> Self {
-        blocks.iter().fold(Self::default(), Self::with)
+        blocks.iter().fold(Self::default(), Self::add_block)
     }
 
     #[inline(never)]
-    fn of_copy(from: &[[u8; BLOCK_LEN]], to: &mut [[u8; BLOCK_LEN]]) -> Self {
+    fn copy_and_add(from: &[[u8; BLOCK_LEN]], to: &mut [[u8; BLOCK_LEN]]) -> Self {
         let mut lanes = Self::default();
         for (to, from) in to.iter_mut().zip(from) {
             // Copy the block to a local, so that the compiler does not load it again after the store.
             let block = *from;
-            lanes = lanes.with(&block);
+            lanes = lanes.add_block(&block);
             *to = block;
         }
         lanes
     }
 
     #[inline(always)]
-    fn with(mut self, block: &[u8; BLOCK_LEN]) -> Self {
+    fn add_block(mut self, block: &[u8; BLOCK_LEN]) -> Self {
         let (words, _) = block.as_chunks::<8>();
         for (index, word) in words.iter().enumerate() {
             let word = u64::from_ne_bytes(*word);
-            self.total[index] = self.total[index].wrapping_add(word);
-            self.high[index] += word >> 32;
+            self.wrapping_sums[index] = self.wrapping_sums[index].wrapping_add(word);
+            self.high_half_sums[index] += word >> 32;
         }
         self
     }
@@ -160,7 +160,7 @@ impl LaneSums {
     #[inline(always)]
     fn sum(self) -> Sum {
         let (mut low, mut high) = (0u64, 0u64);
-        for (total, upper) in self.total.into_iter().zip(self.high) {
+        for (total, upper) in self.wrapping_sums.into_iter().zip(self.high_half_sums) {
             low = low.wrapping_add(total.wrapping_sub(upper << 32));
             high = high.wrapping_add(upper);
         }
@@ -176,7 +176,7 @@ pub fn copy_and_sum(source: &[u8], target: &mut [u8]) -> Sum {
     let (from, from_tail) = source[..length].as_chunks::<BLOCK_LEN>();
     let (to, to_tail) = target[..length].as_chunks_mut::<BLOCK_LEN>();
     to_tail.copy_from_slice(from_tail);
-    LaneSums::of_copy(from, to).sum().combine(Sum::of_tail(from_tail))
+    LaneSums::copy_and_add(from, to).sum().combine(Sum::of_tail(from_tail))
 }
 
 /// A complete checksum after summed bytes changed from `old` to `new` (RFC 1624, 3):

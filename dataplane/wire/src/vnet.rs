@@ -117,18 +117,18 @@ impl Header {
             }
         }
         if offload.is_super() {
-            header.describe_gso(offload, frame);
+            header.set_gso_fields(offload, frame);
         }
         header
     }
 
     #[inline]
-    fn describe_gso(&mut self, offload: Offload, frame: &[u8]) {
+    fn set_gso_fields(&mut self, offload: Offload, frame: &[u8]) {
         let start = usize::from(offload.csum_start);
         let layer4 = frame.get(start..).unwrap_or_default();
         let l4_len = match offload.gso {
             Gso::Udp => udp::HEADER_LEN,
-            _ => tcp_length(layer4),
+            _ => tcp_header_len(layer4),
         };
         self.gso_type = gso_type(offload.gso, layer4);
         self.gso_size = U16::new(offload.gso_size);
@@ -159,7 +159,7 @@ impl Header {
 
 /// The TCP header's length in bytes, or the minimum if the header is missing.
 #[inline(always)]
-fn tcp_length(layer4: &[u8]) -> usize {
+fn tcp_header_len(layer4: &[u8]) -> usize {
     tcp::Header::ref_from_prefix(layer4)
         .ok()
         .and_then(|(header, _)| header.length())

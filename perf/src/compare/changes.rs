@@ -30,13 +30,13 @@ const SERVICES_TARGET_MIB: f64 = 100.0;
 const MEMORY_QUANTITY: &str = "own memory";
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note(format!(
+    table.add_note(format!(
         "Blocked: frames lost while {ENDPOINTS_PER_CHANGE} endpoints are added or removed every {} ms, \
          divided by the rate of {FRAME_RATE} frames per second. Start: time from process start to the \
          first ping reply between two containers whose devices already exist.",
         RELOAD_INTERVAL.as_millis()
     ));
-    for _ in 0..context.length.repeats {
+    for _ in 0..context.budget.repeats {
         reload_stall(context, table)?;
         restart_time(context, table)?;
         start_with_services(context, table)?;
@@ -51,7 +51,7 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
     let mut instance = heddle.start(&testbed, "")?;
     let mut tester = testbed.wire(64, SendBackend::AfXdp)?;
     let plan =
-        Plan { rate: Some(FRAME_RATE), burst: 1, amount: Amount::Time(context.length.time * 5) };
+        Plan { rate: Some(FRAME_RATE), burst: 1, amount: Amount::Time(context.budget.time * 5) };
     let extra_port = |number| network::memory_port(NETWORK.name, &format!("more-{number}"));
     let extra_ports: String = (0..ENDPOINTS_PER_CHANGE).map(extra_port).collect();
     let configs = ["", &extra_ports].map(|ports| instance.configuration.clone() + ports);
@@ -85,18 +85,18 @@ fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
     let has_reply = ping::ping(pair.client, pair.address, 1, 56, context.cancel)?.received > 0
         || ping::ping(pair.client, pair.address, 9, 56, context.cancel)?.received > 0;
     let milliseconds = started.elapsed().as_secs_f64() * 1e3;
-    let disturbed = (!has_reply).then(|| "no ping reply".to_owned());
+    let disturbance = (!has_reply).then(|| "no ping reply".to_owned());
     let reading = Reading::new("time to first answer", "ms", Better::Lower, milliseconds);
-    table.add("start", HEDDLE, Reading { disturbed, ..reading });
-    table.add("2 endpoints", HEDDLE, own_memory(&switch));
+    table.add("start", HEDDLE, Reading { disturbed: disturbance, ..reading });
+    table.add("2 endpoints", HEDDLE, memory_reading(&switch));
     switch.stop()
 }
 
 /// Starts heddle with many services. Each has a different port, so no two share a Maglev table.
 fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let host = context.lab.container(&context.name("services"))?;
-    let mut config = network::host_table(context.lab, &host, &[]);
-    config += &network::table("large", "bridge", "[\"10.1.0.0/16\"]");
+    let mut config = network::host_toml(context.lab, &host, &[]);
+    config += &network::network_toml("large", "bridge", "[\"10.1.0.0/16\"]");
     config.extend(["a", "b"].map(|name| network::memory_port("large", name)));
     for port in 1..=SERVICES {
         config += &format!(
@@ -108,12 +108,12 @@ fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
     let switch = Switch::start(context.lab, &host, &context.options.heddle, &config)?;
     let (workload, seconds) = (format!("{SERVICES} services"), started.elapsed().as_secs_f64());
     table.add(&workload, HEDDLE, Reading::new("time until ready", "s", Better::Lower, seconds));
-    table.add(&workload, HEDDLE, own_memory(&switch));
-    table.target(&workload, MEMORY_QUANTITY, HEDDLE, SERVICES_TARGET_MIB);
+    table.add(&workload, HEDDLE, memory_reading(&switch));
+    table.set_target(&workload, MEMORY_QUANTITY, HEDDLE, SERVICES_TARGET_MIB);
     switch.stop()
 }
 
-fn own_memory(switch: &Switch) -> Reading {
+fn memory_reading(switch: &Switch) -> Reading {
     let memory = process::own_memory(switch.pid()).unwrap_or(0) as f64 / f64::from(1 << 20);
     Reading::new(MEMORY_QUANTITY, "MiB", Better::Lower, memory)
 }

@@ -25,9 +25,9 @@ use crate::pipeline::traffic::Random;
 use crate::spread::Spread;
 use crate::threads::join;
 
-/// The maximum throughput loss of the other containers while the flooding one has [`LIMITS`], in percent.
+/// The maximum throughput loss of the other containers while the flooding one has [`RATE_LIMITS`], in percent.
 const MAX_LOSS_PERCENT: f64 = 25.0;
-const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }\n";
+const RATE_LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }\n";
 /// The number of samples per round when the flooder is rate-limited. On few cores, consecutive samples differ by up to 50 %.
 const SAMPLES: usize = 49;
 /// The uncertainty of one round's median, in percentage points. Rounds are added while the median is not clearly below
@@ -44,11 +44,11 @@ type Frames = Vec<Vec<u8>>;
 type MacAndIp = (MacAddr, Ipv4Addr);
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "One TCP stream between two containers while a third floods heddle, relative to the same frames sent to its \
          loopback device. Nothing is pinned.",
     );
-    for (label, limits) in [("unlimited", ""), ("limited to 20 kpps", LIMITS)] {
+    for (label, limits) in [("unlimited", ""), ("limited to 20 kpps", RATE_LIMITS)] {
         let testbed = context.testbed("flood")?;
         let attacker = context.lab.container(&format!("{}-3", testbed.name))?;
         let port = network::port(&NETWORK, Kind::Tap, FLOODER_INDEX, &attacker) + limits;
@@ -59,7 +59,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             context.show_progress(&workload);
             let sample = || throughput_loss(context, &testbed, &attacker, &frames);
             let losses = if limits.is_empty() || context.options.quick {
-                (0..context.length.repeats).map(|_| sample()).collect()
+                (0..context.budget.repeats).map(|_| sample()).collect()
             } else {
                 sample_until_significant(sample)
             };
@@ -67,7 +67,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 table.add(&workload, HEDDLE, Reading::new(LOSS_QUANTITY, "%", Better::Lower, loss));
             }
             if !limits.is_empty() {
-                table.target(&workload, LOSS_QUANTITY, HEDDLE, MAX_LOSS_PERCENT);
+                table.set_target(&workload, LOSS_QUANTITY, HEDDLE, MAX_LOSS_PERCENT);
             }
         }
         instance.switch.stop()?;
@@ -98,7 +98,7 @@ fn throughput_loss(
     attacker: &Container,
     frames: &Frames,
 ) -> Result<f64, Error> {
-    let time = if context.options.quick { context.length.time } else { SAMPLE_TIME };
+    let time = if context.options.quick { context.budget.time } else { SAMPLE_TIME };
     let (pair, plan, cancel) = (testbed.pair(false), Bulk::throughput(1, time), context.cancel);
     let throughput = |device| {
         let injector = Injector::open(attacker.netns(), device)?;
@@ -133,7 +133,7 @@ fn flood_frames(
         ("small datagrams", vec![small_datagram(flooder, victim)]),
         ("spoofed source", vec![small_datagram(victim, gateway)]),
         ("broadcast", vec![small_datagram(flooder, broadcast)]),
-        ("malformed frames", corrupted(&small_datagram(flooder, victim))),
+        ("malformed frames", corrupt_copies(&small_datagram(flooder, victim))),
         ("DNS queries", vec![datagram(flooder, gateway, 53, query)]),
     ])
 }
@@ -145,7 +145,7 @@ fn resolve(
     address: IpAddr,
 ) -> Result<MacAndIp, Error> {
     let timeout = netlink::TIMEOUT;
-    container.reach(address, timeout, context.cancel)?;
+    container.time_to_reply(address, timeout, context.cancel)?;
     let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());
     let host = container.name().to_owned();
     match (mac, address) {
@@ -155,7 +155,7 @@ fn resolve(
 }
 
 /// Returns 1,000 copies of a frame, each with up to three bytes overwritten at random. The seed is fixed.
-fn corrupted(frame: &[u8]) -> Frames {
+fn corrupt_copies(frame: &[u8]) -> Frames {
     let mut random = Random(67);
     let corrupt = |_| {
         let mut frame = frame.to_vec();

@@ -24,7 +24,7 @@ const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 const HEDDLE_ENCRYPTED: &str = "heddle, encrypted";
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "Two hosts as namespaces, joined by a veth with segmentation and checksum offloads \
          disabled. CPU seconds cover both hosts.",
     );
@@ -54,7 +54,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         }
     }
     for workload in SocketWorkload::ALL {
-        for index in context.interleaved(topologies.len()) {
+        for index in context.run_order(topologies.len()) {
             let (name, topology) = &topologies[index];
             let family = if workload.is_v6() { Family::V6 } else { Family::V4 };
             workload.measure(&topology.pair(0, 1, family), &[], name, table, context)?;
@@ -78,14 +78,14 @@ fn start(
 ) -> Result<Topology, Error> {
     context.show_progress("building two hosts");
     let mut plan = Plan::pair(&(context.name("hosts") + "-"), underlay, [host_kind; 2]);
-    plan.kind = if encryption.is_some() { Kind::of_containers(true) } else { variant.kind() };
+    plan.kind = if encryption.is_some() { Kind::plugin_default(true) } else { variant.kind() };
     plan.encryption = encryption;
     plan.settings.host = variant.setting().to_owned();
     Topology::start(context.lab, &context.options.heddle, plan)
 }
 
 pub(super) fn measure_esp(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "The veth between the hosts has no offloads, so software segmentation slows all subjects.",
     );
     measure_encrypted(context, table, Underlay::default(), [0.9, 2.0])
@@ -95,7 +95,7 @@ pub(super) fn measure_esp_tso(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
 ) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "The veth between the hosts segments and checksums for free, as a server's card does.",
     );
     measure_encrypted(context, table, Underlay { plain: true, ..Underlay::default() }, [0.5, 3.0])
@@ -108,7 +108,7 @@ fn measure_encrypted(
     underlay: Underlay,
     targets: [f64; 2],
 ) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "Two hosts as namespaces. heddle's endpoints are those that containers get. Kernel VXLAN \
          is not encrypted. wireguard-go's traffic starts and ends in the hosts' own namespaces.",
     );
@@ -121,7 +121,7 @@ fn measure_encrypted(
         vec![(HEDDLE, heddle.pair(0, 1, Family::V4)), (KERNEL, kernel.pair(0, 1, Family::V4))];
     systems.extend(tunnel.as_ref().map(|tunnel| (wireguard::PROGRAM, tunnel.pair())));
     for workload in IPV4_WORKLOADS {
-        for index in context.interleaved(systems.len()) {
+        for index in context.run_order(systems.len()) {
             let (name, pair) = &systems[index];
             workload.measure(pair, &[], name, table, context)?;
         }

@@ -29,7 +29,7 @@ const MIN_UNLIMITED_MBPS: f64 = 400.0;
 const DURATION: Duration = Duration::from_secs(3);
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note("Payload of two TCP streams while both send. Limits also count headers.");
+    table.add_note("Payload of two TCP streams while both send. Limits also count headers.");
     for (kind, limits) in CASES {
         let testbed = context.testbed("limits")?;
         // These keys are appended to the configuration, whose last table is the server's `[[port]]`, so they limit that port.
@@ -45,13 +45,13 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             let label = limit.map_or("unlimited".to_owned(), |limit| format!("{limit} Mbit/s"));
             let workload = format!("{}, {name} {label}", kind.mode());
             context.show_progress(&workload);
-            for _ in 0..context.length.repeats {
+            for _ in 0..context.budget.repeats {
                 let rate = steady_rate(context, &testbed, direction)?;
                 let reading = Reading::new(THROUGHPUT, "Mbit/s", Better::Higher, rate);
                 table.add(&workload, HEDDLE, reading);
             }
             let target = limit.map_or(MIN_UNLIMITED_MBPS, |limit| limit * MINIMUM_FRACTION);
-            table.target(&workload, THROUGHPUT, HEDDLE, target);
+            table.set_target(&workload, THROUGHPUT, HEDDLE, target);
         }
         instance.switch.stop()?;
     }
@@ -65,7 +65,7 @@ fn steady_rate(
     testbed: &Testbed<'_>,
     direction: Direction,
 ) -> Result<f64, Error> {
-    let time = if context.options.quick { context.length.time } else { DURATION };
+    let time = if context.options.quick { context.budget.time } else { DURATION };
     let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
     let (started, received) = (Instant::now(), [0, 0].map(AtomicU64::new));
     let record = |stream: usize, bytes| {

@@ -120,7 +120,7 @@ pub fn run_selection(
     if options.selects(PIPELINE) {
         context.show_progress("in-memory pipeline");
         // Run the pipeline benchmark on a separate thread, because it pins its thread to a core.
-        let options = context.length.pipeline(context.cores[1]);
+        let options = context.budget.pipeline(context.cores[1]);
         let report = thread::scope(|scope| join(scope.spawn(|| pipeline::run(&options))))?;
         let Document { figures, notes, .. } = report.document([PIPELINE]);
         document.figures.extend(figures);
@@ -257,14 +257,14 @@ impl MeasurementBudget {
 struct Comparison<'a> {
     lab: &'a Lab,
     options: &'a Options,
-    length: MeasurementBudget,
+    budget: MeasurementBudget,
     selection: Selection,
     cancel: &'a Cancel,
     /// The cores of the packet generator and of the system under test; the same on a single-core machine.
     cores: [usize; 2],
-    bar: ProgressBar,
+    progress: ProgressBar,
     /// The number of testbeds created so far.
-    testbeds: AtomicU32,
+    testbed_count: AtomicU32,
 }
 
 impl<'a> Comparison<'a> {
@@ -272,25 +272,25 @@ impl<'a> Comparison<'a> {
         Ok(Self {
             lab,
             options,
-            length: if options.quick { MeasurementBudget::QUICK } else { MeasurementBudget::FULL },
+            budget: if options.quick { MeasurementBudget::QUICK } else { MeasurementBudget::FULL },
             selection: Selection::default(),
             cancel: lab.cancel(),
             cores: measure::default_cores()?,
-            bar: crate::progress::spinner("{spinner} {elapsed} {msg}"),
-            testbeds: AtomicU32::new(0),
+            progress: crate::progress::spinner("{spinner} {elapsed} {msg}"),
+            testbed_count: AtomicU32::new(0),
         })
     }
 
     /// Whether a TCP table measures the system named `subject`. Paired measurements omit most systems except heddle and `baseline`.
     fn includes(&self, subject: &str, baseline: &str) -> bool {
-        let paired = [HEDDLE, baseline, tcp::SOURCE_ROUTE, hosts::KERNEL_WITH_RULES];
-        self.selection.pairs.is_none() || paired.contains(&subject)
+        let paired_systems = [HEDDLE, baseline, tcp::SOURCE_ROUTE, hosts::KERNEL_WITH_RULES];
+        self.selection.pairs.is_none() || paired_systems.contains(&subject)
     }
 
     /// The indices of the systems under test, in measurement order. Every second repeat is reversed, so that a drift of the machine's speed
     /// favours no system.
-    fn interleaved(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
-        let repeats = self.selection.pairs.map_or(self.length.repeats, NonZeroUsize::get);
+    fn run_order(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
+        let repeats = self.selection.pairs.map_or(self.budget.repeats, NonZeroUsize::get);
         (0..repeats).flat_map(move |repeat| {
             (0..subjects)
                 .map(move |index| if repeat % 2 == 0 { index } else { subjects - 1 - index })
@@ -298,24 +298,24 @@ impl<'a> Comparison<'a> {
     }
 
     /// The duration of one measurement of TCP.
-    fn time(&self) -> Duration {
-        self.selection.pairs.map_or(self.length.time, |_| PAIRED_DURATION)
+    fn tcp_duration(&self) -> Duration {
+        self.selection.pairs.map_or(self.budget.time, |_| PAIRED_DURATION)
     }
 
     /// The highest CPU use of these heddle processes without traffic. It is reported because a switch can lower its latency by polling.
     fn idle_cpu(&self, pids: &[u32]) -> Result<Reading, Error> {
-        let window = if self.options.quick { self.length.time } else { IDLE_WINDOW };
-        let highest =
+        let window = if self.options.quick { self.budget.time } else { IDLE_WINDOW };
+        let max_percent =
             cpu::percent_of_core(pids, window, self.cancel)?.into_iter().fold(0.0, f64::max);
-        Ok(Reading::new("idle CPU", "% of a core", Better::Lower, highest))
+        Ok(Reading::new("idle CPU", "% of a core", Better::Lower, max_percent))
     }
 
     fn name(&self, kind: &str) -> String {
-        format!("{kind}-{}", self.testbeds.fetch_add(1, Ordering::Relaxed))
+        format!("{kind}-{}", self.testbed_count.fetch_add(1, Ordering::Relaxed))
     }
 
     fn show_progress(&self, activity: &str) {
-        self.bar.set_message(activity.to_owned());
+        self.progress.set_message(activity.to_owned());
     }
 
     fn testbed(&self, kind: &str) -> Result<Testbed<'_>, Error> {

@@ -16,7 +16,7 @@ use crate::pipeline::measure::on_core;
 const SIZES: [(&str, u16); 2] = [("64 B", 64), ("1514 B", 1514)];
 
 /// Frames per burst, like a sender's batch to its device.
-const BURST: u64 = 16;
+const BURST_FRAMES: u64 = 16;
 
 /// The fractions of the zero-loss rate at which latency is measured.
 const LOADS: [(&str, f64); 3] = [("10 %", 0.1), ("50 %", 0.5), ("90 %", 0.9)];
@@ -31,19 +31,19 @@ const SYSTEMS: [&dyn Subject; 5] = [
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let [tester, worker] = context.cores;
-    table.note(format!(
-        "One thread on core {tester} sends and verifies frames in bursts of {BURST}, with AF_XDP \
+    table.add_note(format!(
+        "One thread on core {tester} sends and verifies frames in bursts of {BURST_FRAMES}, with AF_XDP \
          on the containers' devices. The switch runs on core {worker}, except the Linux bridge, \
          which runs on the tester's core. Latency is measured from a frame's scheduled send time."
     ));
-    for (workload, size) in SIZES.into_iter().take(context.length.sizes) {
+    for (workload, size) in SIZES.into_iter().take(context.budget.sizes) {
         let mut systems = Vec::new();
         for system in SYSTEMS {
-            let subject = SystemUnderTest::new(context, system, size);
-            systems.extend(table.available(system.name(), subject)?);
+            let setup_result = SystemUnderTest::new(context, system, size);
+            systems.extend(table.available(system.name(), setup_result)?);
         }
         on_core(tester, || {
-            for _ in 0..context.length.repeats {
+            for _ in 0..context.budget.repeats {
                 for subject in &mut systems {
                     context.show_progress(&format!("{workload}: {}", subject.name));
                     for (workload, reading) in subject.measure_with_retries(context, workload)? {
@@ -54,7 +54,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             Ok::<_, Error>(())
         })??;
         systems.into_iter().try_for_each(|subject| subject.tester.close())?;
-        table.target(workload, ZERO_LOSS, BareForwarder.name(), 0.95);
+        table.set_target(workload, ZERO_LOSS, BareForwarder.name(), 0.95);
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ impl<'a> SystemUnderTest<'a> {
         workload: &str,
     ) -> Result<Readings, Error> {
         let mut readings = Vec::new();
-        for _ in 0..context.length.attempts {
+        for _ in 0..context.budget.attempts {
             self.connection.rest(false)?;
             readings = self.measure(context, workload)?;
             self.connection.rest(true)?;
@@ -99,12 +99,12 @@ impl<'a> SystemUnderTest<'a> {
     fn measure(&mut self, context: &Comparison<'_>, workload: &str) -> Result<Readings, Error> {
         let mut readings = Vec::new();
         let mut add = |workload: &str, reading| readings.push((workload.to_owned(), reading));
-        let mut trials = self.tester.trials(self.connection.worker(), BURST, context.cancel);
+        let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, context.cancel);
         let rates = throughputs(context, &mut trials)?;
         for (quantity, load) in [ZERO_LOSS, PARTIAL_LOSS].into_iter().zip(rates) {
             add(workload, Reading { conditions: trials.conditions, ..rate(quantity, load) });
         }
-        let time = context.length.time;
+        let time = context.budget.time;
         let full_load_run = trials.run(None, time);
         let received = rate("received at full load", full_load_run.received_per_second());
         add(workload, Reading { conditions: Some(full_load_run.conditions), ..received });
@@ -124,7 +124,7 @@ type Readings = Vec<(String, Reading)>;
 
 /// The zero-loss and 0.5 %-loss rates in frames per second; zero if even the minimum load loses more.
 fn throughputs(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
-    let results = context.length.search().run(trials);
+    let results = context.budget.search().run(trials);
     context.cancel.check()?;
     let results = results.map_err(|error| Error::Search(error.to_string()))?;
     Ok([0, 1].map(|goal| results[goal].map_or(0.0, |result| result.lower_bound)))

@@ -36,51 +36,51 @@ const PATHS: [(&str, usize, bool); 4] = [
     ("ClusterIP, one node", 0, true),
     ("ClusterIP, two nodes", 1, true),
 ];
-const TARGET: f64 = 0.95;
+const TARGET_RATIO: f64 = 0.95;
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "Two nodes as namespaces, joined by a veth with its offloads, with the nftables rules of \
          kube-proxy. A new pod is ready when a pod of the other node has answered its ping.",
     );
     let nodes = two_nodes(context)?;
     let cluster = Cluster::start(context.lab, &context.options.heddle, nodes, DEVICE)?;
-    let heddle = PodNetwork::of_heddle(context, &cluster)?;
+    let heddle = PodNetwork::with_heddle(context, &cluster)?;
     let kernel_nodes = two_nodes(context)?;
-    let kernel = table.available(KERNEL, PodNetwork::of_kernel(context, &kernel_nodes))?;
-    let mut subjects = Vec::new();
+    let kernel = table.available(KERNEL, PodNetwork::with_kernel(context, &kernel_nodes))?;
+    let mut systems = Vec::new();
     for (name, network) in [(HEDDLE, Some(heddle)), (KERNEL, kernel)] {
         let Some(network) = network else { continue };
-        let pods = [network.add(0)?, network.add(0)?, network.add(1)?];
+        let pods = [network.add_pod(0)?, network.add_pod(0)?, network.add_pod(1)?];
         let rules = kube_proxy_rules([pods[1].address, pods[2].address]);
         network.nodes.iter().try_for_each(|node| node.nft(&rules))?;
-        pods[0].container.reach(pods[2].address, TIMEOUT, context.cancel)?;
-        subjects.push((name, network, pods));
+        pods[0].container.time_to_reply(pods[2].address, TIMEOUT, context.cancel)?;
+        systems.push((name, network, pods));
     }
     for (path, node, is_service) in PATHS {
         for workload in WORKLOADS {
             let row = format!("{path}: {}", workload.name());
-            for index in context.interleaved(subjects.len()) {
-                let (name, _, [client, servers @ ..]) = &subjects[index];
+            for index in context.run_order(systems.len()) {
+                let (name, _, [client, servers @ ..]) = &systems[index];
                 let address = if is_service { cluster_ip(node) } else { servers[node].address };
                 let [client, server] = [client, &servers[node]].map(|pod| pod.container.netns());
                 let readings = workload.run(&Pair { client, server, address }, &[], context)?;
                 readings.into_iter().for_each(|reading| table.add(&row, name, reading));
             }
-            table.target(&row, THROUGHPUT, KERNEL, TARGET);
+            table.set_target(&row, THROUGHPUT, KERNEL, TARGET_RATIO);
         }
     }
-    for index in context.interleaved(subjects.len()) {
-        let (name, network, [.., remote]) = &subjects[index];
+    for index in context.run_order(systems.len()) {
+        let (name, network, [.., remote]) = &systems[index];
         let container = context.lab.container(&context.name("pod"))?;
         let started = Instant::now();
-        network.call("ADD", 0, &container)?;
-        container.reach(remote.address, TIMEOUT, context.cancel)?;
+        network.run_plugin("ADD", 0, &container)?;
+        container.time_to_reply(remote.address, TIMEOUT, context.cancel)?;
         let time = started.elapsed().as_secs_f64() * 1e3;
         table.add("a new pod", name, Reading::new("ready after", "ms", Better::Lower, time));
-        network.call("DEL", 0, &container)?;
+        network.run_plugin("DEL", 0, &container)?;
     }
-    table.target("a new pod", "ready after", KERNEL, 1.0);
+    table.set_target("a new pod", "ready after", KERNEL, 1.0);
     Ok(())
 }
 
@@ -98,7 +98,7 @@ struct Pod {
 }
 
 impl<'a> PodNetwork<'a> {
-    fn of_heddle(context: &'a Comparison<'a>, cluster: &'a Cluster<'_>) -> Result<Self, Error> {
+    fn with_heddle(context: &'a Comparison<'a>, cluster: &'a Cluster<'_>) -> Result<Self, Error> {
         cluster.form(Underlay::default().address(0), 1, 1)?;
         let configs = [0, 1].map(|node| {
             let api = cluster.api(node);
@@ -107,7 +107,7 @@ impl<'a> PodNetwork<'a> {
         Ok(Self { context, nodes: &cluster.hosts, plugin: context.options.heddle.clone(), configs })
     }
 
-    fn of_kernel(context: &'a Comparison<'a>, nodes: &'a [Container]) -> Result<Self, Error> {
+    fn with_kernel(context: &'a Comparison<'a>, nodes: &'a [Container]) -> Result<Self, Error> {
         let paths = CNI_PATH.map(|directory| Path::new(directory).join("bridge"));
         let plugin = paths.into_iter().find(|path| path.exists());
         let plugin = plugin
@@ -124,16 +124,16 @@ impl<'a> PodNetwork<'a> {
         Ok(Self { context, nodes, plugin, configs })
     }
 
-    fn add(&self, node: usize) -> Result<Pod, Error> {
+    fn add_pod(&self, node: usize) -> Result<Pod, Error> {
         let container = self.context.lab.container(&self.context.name("pod"))?;
-        let text = self.call("ADD", node, &container)?;
+        let text = self.run_plugin("ADD", node, &container)?;
         let result: Value = serde_json::from_str(&text).unwrap_or_default();
         let prefix = result["ips"][0]["address"].as_str().and_then(|net| net.parse::<IpNet>().ok());
         Ok(Pod { container, address: prefix.ok_or(Error::Shown(text))?.addr() })
     }
 
     /// Runs a node's plug-in as a container runtime does, and returns its output.
-    fn call(&self, command: &str, node: usize, pod: &Container) -> Result<String, Error> {
+    fn run_plugin(&self, command: &str, node: usize, pod: &Container) -> Result<String, Error> {
         let mut config = self.configs[node].clone();
         (config["cniVersion"], config["name"]) = ("1.0.0".into(), "pods".into());
         let path = self.context.lab.directory().join("cni.json");

@@ -60,7 +60,7 @@ impl<'a> Table<'a> {
 
     /// Sets a figure's target. For heddle's figure it is an absolute value; for a baseline's, the required ratio of heddle to that
     /// baseline.
-    pub(super) fn target(&mut self, workload: &str, quantity: &str, subject: &str, ratio: f64) {
+    pub(super) fn set_target(&mut self, workload: &str, quantity: &str, subject: &str, ratio: f64) {
         if let Some(figure) = self.figure(workload, quantity, subject) {
             figure.target = Some(ratio);
         }
@@ -98,7 +98,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    pub(super) fn note(&mut self, text: impl Into<String>) {
+    pub(super) fn add_note(&mut self, text: impl Into<String>) {
         self.document.notes.push(Note { table: self.name.to_owned(), text: text.into() });
     }
 }

@@ -30,7 +30,7 @@ pub(super) const IPV4_WORKLOADS: [SocketWorkload; 4] =
 
 /// Measures TCP and UDP between two containers' own addresses.
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "Kernel sockets in both containers, with separate threads for each end. Nothing is \
          pinned, as in a default installation. CPU seconds cover the whole machine.",
     );
@@ -53,11 +53,11 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 /// Measures traffic to a virtual IP.
 pub(super) fn measure_vip(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     const AFFINITY: &str = "affinity = \"client_ip\"\n";
-    table.note("The virtual IP has three backends.");
+    table.add_note("The virtual IP has three backends.");
     let systems: [&dyn Subject; 5] = [
         &VirtualIp::Heddle,
-        &Setup("heddle, affinity", |bed| nat::service(bed, Variant::Default, AFFINITY)),
-        &Setup(Variant::OffloadOff.name(), |bed| nat::service(bed, Variant::OffloadOff, "")),
+        &Setup("heddle, affinity", |bed| nat::start_service(bed, Variant::Default, AFFINITY)),
+        &Setup(Variant::OffloadOff.name(), |bed| nat::start_service(bed, Variant::OffloadOff, "")),
         &VirtualIp::Nftables,
         &VirtualIp::Ipvs,
     ];
@@ -90,7 +90,7 @@ pub(super) fn measure_egress(context: &Comparison<'_>, table: &mut Table<'_>) ->
 
 /// Measures traffic from a container on a network with a parent to a machine on the LAN.
 pub(super) fn measure_lan(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note("The parent is a veth with its default offloads. The container sends.");
+    table.add_note("The parent is a veth with its default offloads. The container sends.");
     let systems: [&dyn Subject; 4] = [
         &Setup(HEDDLE, |bed| parent::heddle(bed, Variant::Default, "af_packet")),
         &Setup(Variant::Taps.name(), |bed| parent::heddle(bed, Variant::Taps, "af_packet")),
@@ -105,7 +105,7 @@ fn run_host_nat(
     table: &mut Table<'_>,
     systems: &[&dyn Subject],
 ) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "The outside is a namespace behind a veth with its default offloads. The client sends. \
          CPU seconds cover the whole machine.",
     );
@@ -124,7 +124,7 @@ pub(super) fn set_targets(
     for workload in workloads {
         let quantity =
             if *workload == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
-        table.target(workload.name(), quantity, baseline, ratio);
+        table.set_target(workload.name(), quantity, baseline, ratio);
     }
 }
 
@@ -144,7 +144,7 @@ fn run_interleaved(
         }
     }
     for workload in workloads {
-        for index in context.interleaved(testbeds.len()) {
+        for index in context.run_order(testbeds.len()) {
             let (name, testbed, connection) = &mut testbeds[index];
             connection.rest(false)?;
             let pair = testbed.pair(workload.is_v6());
@@ -222,7 +222,7 @@ impl SocketWorkload {
         replicas: &[Container],
         context: &Comparison<'_>,
     ) -> Result<Vec<Reading>, Error> {
-        let (time, cancel) = (context.time(), context.cancel);
+        let (time, cancel) = (context.tcp_duration(), context.cancel);
         Ok(match self {
             Self::Bulk { streams, .. } => {
                 let (plan, meter) = (Bulk::throughput(streams, time), Meter::start(None));

@@ -7,7 +7,7 @@ use super::{Better, Document, Figure, HEDDLE, group_by};
 
 /// A bar chart of one measured quantity, whose bars share a scale.
 pub(super) struct BarChart<'a> {
-    first: &'a Figure,
+    first_figure: &'a Figure,
     /// Figures by workload, in the document's order.
     workloads: Vec<Vec<&'a Figure>>,
 }
@@ -19,7 +19,7 @@ impl<'a> BarChart<'a> {
         let chart = |figures: Vec<&'a Figure>| {
             let mut workloads = group_by(figures.iter().copied(), |figure| &figure.key.workload);
             workloads.retain(|figures| needs_chart(figures));
-            (!workloads.is_empty()).then_some(Self { first: figures[0], workloads })
+            (!workloads.is_empty()).then_some(Self { first_figure: figures[0], workloads })
         };
         let quantities = group_by(figures, |figure| (&figure.key.quantity, &figure.unit));
         quantities.into_iter().filter_map(chart).collect()
@@ -33,8 +33,8 @@ impl<'a> BarChart<'a> {
         html! {
             figure.bars {
                 figcaption {
-                    (self.first.caption())
-                    @if let Some(better) = self.first.better { small { (direction(better)) } }
+                    (self.first_figure.caption())
+                    @if let Some(better) = self.first_figure.better { small { (better_label(better)) } }
                 }
                 @for figures in &self.workloads {
                     h4 { (figures[0].key.workload) }
@@ -96,7 +96,7 @@ fn target(figure: &Figure) -> Option<f64> {
     if figure.key.subject == HEDDLE { Some(target) } else { Some(target * figure.spread()?.median) }
 }
 
-fn direction(better: Better) -> &'static str {
+fn better_label(better: Better) -> &'static str {
     match better {
         Better::Lower => "lower is better",
         Better::Higher => "higher is better",

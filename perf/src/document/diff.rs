@@ -17,7 +17,7 @@ use std::fmt;
 use dataplane::columns;
 use serde::Serialize;
 
-use super::number::spread;
+use super::number::format_spread;
 use super::{Better, Document, Figure, HEDDLE, Key, Pair};
 use crate::spread::Spread;
 
@@ -142,10 +142,10 @@ fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> 
     };
     let is_baseline =
         |figure: &&Figure| figure.key.subject != HEDDLE && figure.key.is_beside(&old.key);
-    let by_ratio =
+    let ratio_changes =
         Vec::from_iter(documents[0].figures.iter().filter(is_baseline).filter_map(compare_ratio));
-    if !by_ratio.is_empty() {
-        return by_ratio;
+    if !ratio_changes.is_empty() {
+        return ratio_changes;
     }
     let values =
         |figure: &Figure| Some(Sample { spread: figure.spread()?, repeats: figure.values.len() });
@@ -232,8 +232,8 @@ impl Change {
             key.table.clone(),
             key.workload_label(),
             key.quantity.clone(),
-            spread(old),
-            spread(new),
+            format_spread(old),
+            format_spread(new),
             peer.as_ref().map_or_else(|| unit.clone(), |peer| format!("× {peer}")),
             if change.is_finite() { format!("{change:+.1} %") } else { String::new() },
         ]

@@ -32,7 +32,7 @@ impl Document {
                     h1 { "heddle " (command.join(" ")) }
                     p { (origin) "; took " (format!("{seconds:.0}")) " s." }
                     p { (LEGEND) " " (BARS_LEGEND) }
-                    @for table in self.tables() { (self.section(table, &systems)) }
+                    @for table in self.tables() { (self.render_section(table, &systems)) }
                     (self.unavailable_list())
                 }
             }
@@ -40,7 +40,7 @@ impl Document {
         page.into_string()
     }
 
-    fn section(&self, table: &str, systems: &SystemNames<'_>) -> Markup {
+    fn render_section(&self, table: &str, systems: &SystemNames<'_>) -> Markup {
         html! {
             section {
                 h2 { (table) }
@@ -48,7 +48,7 @@ impl Document {
                     @for bars in BarChart::of(self, table) { (bars.draw(|subject| systems.class(subject))) }
                     @for curve in self.curves(table) { (draw(&curve, systems)) }
                 }
-                (rows(&self.pairs(table)))
+                (render_table(&self.pairs(table)))
                 @for note in self.notes_of(table) { p.note { (note) } }
             }
         }
@@ -85,14 +85,14 @@ fn draw(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
             .then(|| Line::of(figures[0].key.subject.as_str(), systems.class(subject), &figures))
     };
     let lines: Vec<Line<'_>> = systems.0.iter().filter_map(line).collect();
-    let axis = first.key.at.as_ref().map_or("", |at| &at.axis);
-    let plot = Plot { axis, unit: &first.unit, lines };
+    let axis_name = first.key.at.as_ref().map_or("", |at| &at.axis);
+    let plot = Plot { axis_name, unit: &first.unit, lines };
     html! {
         figure.plot {
             figcaption { (first.caption()) small { (first.key.workload) } }
             (plot.draw())
             @if plot.lines.len() > 1 {
-                p.legend { @for line in &plot.lines { span class=(line.class) { (line.subject) } } }
+                p.legend { @for line in &plot.lines { span class=(line.css_class) { (line.subject) } } }
             }
         }
     }
@@ -119,7 +119,7 @@ impl<'a> SystemNames<'a> {
 }
 
 /// Renders a table without its empty columns, collapsed if it is long.
-fn rows(pairs: &[Pair<'_>]) -> Markup {
+fn render_table(pairs: &[Pair<'_>]) -> Markup {
     let rows: Vec<_> = pairs.iter().copied().map(Pair::cells).collect();
     let columns: Vec<usize> = (0..HEADINGS.len())
         .filter(|&column| rows.iter().any(|row| !row[column].is_empty()))

@@ -8,12 +8,12 @@ pub(super) fn number(value: f64) -> String {
 }
 
 /// Formats a spread with the precision of its median.
-pub(super) fn spread(spread: &Spread) -> String {
+pub(super) fn format_spread(spread: &Spread) -> String {
     format!("{spread:.*}", decimal_places(spread.median))
 }
 
 /// A short label for an axis: `1k`, `2.5M`, `0.05`.
-pub(super) fn label(value: f64) -> String {
+pub(super) fn axis_label(value: f64) -> String {
     let (scaled, suffix) = match value.abs() {
         1e9.. => (value / 1e9, "G"),
         1e6.. => (value / 1e6, "M"),
@@ -42,7 +42,7 @@ mod tests {
     fn precision_depends_on_the_magnitude() {
         let numbers = [34_812.6, 257.4, 67.25, 1.5, 0.0625, 0.000_67, 0.0].map(number);
         assert_eq!(numbers, ["34813", "257", "67.2", "1.50", "0.062", "0.00067", "0"]);
-        let labels = [1e6, 257_000.0, 300.0, 0.05, 99.9].map(label);
+        let labels = [1e6, 257_000.0, 300.0, 0.05, 99.9].map(axis_label);
         assert_eq!(labels, ["1M", "257k", "300", "0.05", "99.9"]);
     }
 }

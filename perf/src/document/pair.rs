@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::number::{label, number, spread};
+use super::number::{axis_label, format_spread, number};
 use super::{Better, Conditions, Document, Figure, HEDDLE, Key};
 use crate::spread::{Spread, median_interval};
 
@@ -62,7 +62,7 @@ impl<'a> Pair<'a> {
     /// The pair's table row, in the order of [`HEADINGS`].
     pub(super) fn cells(self) -> [String; HEADINGS.len()] {
         let Some(figure) = self.heddle_or_baseline() else { return Default::default() };
-        let value = |figure: Option<&Figure>| Some(figure?.format_with(spread));
+        let value = |figure: Option<&Figure>| Some(figure?.format_with(format_spread));
         let interval = self.ratios().and_then(median_interval);
         let reference =
             figure.reference.as_ref().map(|other| format!("{} {}", other.subject, other.value));
@@ -75,16 +75,16 @@ impl<'a> Pair<'a> {
             value(self.peer).unwrap_or_default(),
             self.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}")),
             interval.map_or(String::new(), |(low, high)| format!("{low:.3}-{high:.3}")),
-            self.target(),
+            self.target_cell(),
             reference.unwrap_or_default(),
-            self.cpu(),
-            self.conditions(),
-            self.note(),
+            self.cpu_cell(),
+            self.conditions_cell(),
+            self.note_cell(),
         ]
     }
 
     /// heddle's absolute target, and its target ratio to the baseline.
-    fn target(self) -> String {
+    fn target_cell(self) -> String {
         let describe = |(figure, suffix): (Option<&Figure>, &str)| {
             Some(format!("{}{}{suffix}", bound_symbol(figure?.better), figure?.target?))
         };
@@ -93,7 +93,7 @@ impl<'a> Pair<'a> {
     }
 
     /// The table cell with the CPU cost of heddle and of the baseline.
-    fn cpu(self) -> String {
+    fn cpu_cell(self) -> String {
         let cost = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
         let (heddle, peer) = (cost(self.heddle), cost(self.peer));
         let Some(first_cost) = heddle.or(peer) else { return String::new() };
@@ -105,7 +105,7 @@ impl<'a> Pair<'a> {
     }
 
     /// The CPU share and the longest stall of the measured threads.
-    fn conditions(self) -> String {
+    fn conditions_cell(self) -> String {
         let describe = |figure: Option<&Figure>| {
             let conditions = figure.and_then(|figure| figure.conditions);
             conditions.map_or("-".to_owned(), |Conditions { share, longest_gap_us }| {
@@ -120,7 +120,7 @@ impl<'a> Pair<'a> {
     }
 
     /// The table cell that explains why either measurement is unreliable, if one is.
-    fn note(self) -> String {
+    fn note_cell(self) -> String {
         let notes = [self.heddle, self.peer].into_iter().flatten().filter_map(|figure| {
             figure.disturbed.as_ref().map(|reason| format!("{}: {reason}", figure.key.subject))
         });
@@ -183,7 +183,7 @@ impl Key {
         match &self.at {
             None => self.workload.clone(),
             Some(at) if at.axis == super::PERCENTILE => format!("{}, p{}", self.workload, at.value),
-            Some(at) => format!("{}, {} {}", self.workload, label(at.value), at.axis),
+            Some(at) => format!("{}, {} {}", self.workload, axis_label(at.value), at.axis),
         }
     }
 }

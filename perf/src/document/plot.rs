@@ -4,13 +4,13 @@ use std::iter;
 
 use maud::{Markup, html};
 
-use super::number::{label, spread};
+use super::number::{axis_label, format_spread};
 use super::{Figure, PERCENTILE};
 use crate::spread::Spread;
 
 /// One plot, whose figures differ only in the system under test and in their horizontal position.
 pub(super) struct Plot<'a> {
-    pub(super) axis: &'a str,
+    pub(super) axis_name: &'a str,
     pub(super) unit: &'a str,
     pub(super) lines: Vec<Line<'a>>,
 }
@@ -19,7 +19,7 @@ pub(super) struct Plot<'a> {
 pub(super) struct Line<'a> {
     pub(super) subject: &'a str,
     /// The CSS class of its colour.
-    pub(super) class: String,
+    pub(super) css_class: String,
     /// Position and values of each point, in ascending order of position.
     pub(super) points: Vec<(f64, Spread)>,
 }
@@ -27,16 +27,16 @@ pub(super) struct Line<'a> {
 /// The plot's geometry in SVG units, which are pixels at its natural size.
 const WIDTH: f64 = 360.0;
 const HEIGHT: f64 = 220.0;
-const LEFT: f64 = 46.0;
-const RIGHT: f64 = 346.0;
-const TOP: f64 = 12.0;
-const BOTTOM: f64 = 180.0;
+const PLOT_LEFT: f64 = 46.0;
+const PLOT_RIGHT: f64 = 346.0;
+const PLOT_TOP: f64 = 12.0;
+const PLOT_BOTTOM: f64 = 180.0;
 /// The width of a label on the horizontal axis.
 const LABEL_WIDTH: f64 = 30.0;
 
 impl<'a> Line<'a> {
     /// Builds a curve from the undisturbed figures. Zero is omitted, because the axis is logarithmic.
-    pub(super) fn of(subject: &'a str, class: String, figures: &[&Figure]) -> Self {
+    pub(super) fn of(subject: &'a str, css_class: String, figures: &[&Figure]) -> Self {
         let point = |figure: &&Figure| {
             let position = figure.key.at.as_ref()?.value;
             let values = figure.spread().filter(|_| figure.disturbed.is_none())?;
@@ -44,7 +44,7 @@ impl<'a> Line<'a> {
         };
         let mut points: Vec<(f64, Spread)> = figures.iter().filter_map(point).collect();
         points.sort_by(|(left, _), (right, _)| left.total_cmp(right));
-        Self { subject, class, points }
+        Self { subject, css_class, points }
     }
 }
 
@@ -61,20 +61,20 @@ impl Plot<'_> {
         positions.dedup();
         let ticks = ticks(values.low, values.high);
         let coordinates = positions.iter().map(|&position| self.axis_coordinate(position));
-        let x_scale = Scale::new(coordinates, [LEFT + 8.0, RIGHT - 8.0]);
-        let y_scale = Scale::new(ticks.iter().map(|tick| tick.log10()), [BOTTOM, TOP]);
-        let x = |position: f64| x_scale.at(self.axis_coordinate(position));
-        let y = |value: f64| y_scale.at(value.log10());
+        let x_scale = Scale::new(coordinates, [PLOT_LEFT + 8.0, PLOT_RIGHT - 8.0]);
+        let y_scale = Scale::new(ticks.iter().map(|tick| tick.log10()), [PLOT_BOTTOM, PLOT_TOP]);
+        let x = |position: f64| x_scale.to_svg(self.axis_coordinate(position));
+        let y = |value: f64| y_scale.to_svg(value.log10());
         html! {
             svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) role="img" {
                 @for tick in &ticks {
-                    line.grid x1=(LEFT) x2=(RIGHT) y1=(round_to_tenth(y(*tick))) y2=(round_to_tenth(y(*tick))) {}
-                    text.value x=(LEFT - 6.0) y=(round_to_tenth(y(*tick) + 4.0)) { (label(*tick)) }
+                    line.grid x1=(PLOT_LEFT) x2=(PLOT_RIGHT) y1=(round_to_tenth(y(*tick))) y2=(round_to_tenth(y(*tick))) {}
+                    text.value x=(PLOT_LEFT - 6.0) y=(round_to_tenth(y(*tick) + 4.0)) { (axis_label(*tick)) }
                 }
-                @for position in non_overlapping(&positions, x) {
-                    text.place x=(round_to_tenth(x(position))) y=(BOTTOM + 16.0) { (label(position)) }
+                @for position in label_positions(&positions, x) {
+                    text.place x=(round_to_tenth(x(position))) y=(PLOT_BOTTOM + 16.0) { (axis_label(position)) }
                 }
-                text.place x=((LEFT + RIGHT) / 2.0) y=(BOTTOM + 34.0) { (self.axis) }
+                text.place x=((PLOT_LEFT + PLOT_RIGHT) / 2.0) y=(PLOT_BOTTOM + 34.0) { (self.axis_name) }
                 @for line in &self.lines { (self.line(line, &x, &y)) }
             }
         }
@@ -86,12 +86,12 @@ impl Plot<'_> {
         };
         let path = line.points.iter().map(vertex).collect::<Vec<_>>().join(" ");
         html! {
-            g class=(line.class) {
+            g class=(line.css_class) {
                 polyline points=(path) {}
                 @for (position, values) in &line.points {
                     line x1=(round_to_tenth(x(*position))) x2=(round_to_tenth(x(*position))) y1=(round_to_tenth(y(values.low))) y2=(round_to_tenth(y(values.high))) {}
                     circle cx=(round_to_tenth(x(*position))) cy=(round_to_tenth(y(values.median))) r="3" {
-                        title { (line.subject) ", " (label(*position)) " " (self.axis) ": " (spread(values)) " " (self.unit) }
+                        title { (line.subject) ", " (axis_label(*position)) " " (self.axis_name) ": " (format_spread(values)) " " (self.unit) }
                     }
                 }
             }
@@ -101,7 +101,7 @@ impl Plot<'_> {
     /// The unscaled axis coordinate of a position. Percentiles use a logarithmic tail scale, so that 90, 99 and 99.9 are evenly spaced.
     fn axis_coordinate(&self, position: f64) -> f64 {
         const MAX_PERCENTILE: f64 = 99.9999;
-        if self.axis == PERCENTILE {
+        if self.axis_name == PERCENTILE {
             -(1.0 - position.min(MAX_PERCENTILE) / 100.0).log10()
         } else {
             position.max(1e-9).log10()
@@ -111,22 +111,22 @@ impl Plot<'_> {
 
 /// A linear mapping from data coordinates to SVG coordinates.
 pub(super) struct Scale {
-    from: [f64; 2],
-    to: [f64; 2],
+    data_range: [f64; 2],
+    svg_range: [f64; 2],
 }
 
 impl Scale {
-    pub(super) fn new(positions: impl Iterator<Item = f64>, to: [f64; 2]) -> Self {
+    pub(super) fn new(positions: impl Iterator<Item = f64>, svg_range: [f64; 2]) -> Self {
         let range =
             Spread::of(positions).map_or([0.0, 1.0], |positions| [positions.low, positions.high]);
-        Self { from: range, to }
+        Self { data_range: range, svg_range }
     }
 
     /// Maps a coordinate. A range with only one value maps to the centre.
-    pub(super) fn at(&self, position: f64) -> f64 {
-        let ([low, high], [begin, end]) = (self.from, self.to);
-        let share = if high > low { (position - low) / (high - low) } else { 0.5 };
-        begin + share * (end - begin)
+    pub(super) fn to_svg(&self, position: f64) -> f64 {
+        let ([low, high], [begin, end]) = (self.data_range, self.svg_range);
+        let fraction = if high > low { (position - low) / (high - low) } else { 0.5 };
+        begin + fraction * (end - begin)
     }
 }
 
@@ -154,7 +154,7 @@ pub(super) fn ticks(low: f64, high: f64) -> Vec<f64> {
 }
 
 /// Selects the positions whose labels do not overlap.
-fn non_overlapping(positions: &[f64], x: impl Fn(f64) -> f64) -> Vec<f64> {
+fn label_positions(positions: &[f64], x: impl Fn(f64) -> f64) -> Vec<f64> {
     let mut selected: Vec<f64> = Vec::new();
     for &position in positions {
         if selected.last().is_none_or(|&last| x(position) - x(last) >= LABEL_WIDTH) {
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn overlapping_labels_are_omitted() {
-        let positions = non_overlapping(&[0.0, 29.0, 31.0, 60.0, 67.0], |position| position);
+        let positions = label_positions(&[0.0, 29.0, 31.0, 60.0, 67.0], |position| position);
         assert_eq!(positions, [0.0, 31.0, 67.0]);
     }
 
@@ -191,15 +191,15 @@ mod tests {
         let values = |median| Spread { median, low: median, high: median };
         let points = [(90.0, 5.0), (99.0, 6.0), (99.9, 7.0), (100.0, 9.0)];
         let points = points.map(|(percentile, median)| (percentile, values(median))).to_vec();
-        let line = Line { subject: "heddle", class: "s0".to_owned(), points };
-        let plot = Plot { axis: PERCENTILE, unit: "µs", lines: vec![line] };
+        let line = Line { subject: "heddle", css_class: "s0".to_owned(), points };
+        let plot = Plot { axis_name: PERCENTILE, unit: "µs", lines: vec![line] };
         let distance = |left, right| plot.axis_coordinate(right) - plot.axis_coordinate(left);
         assert!((distance(90.0, 99.0) - distance(99.0, 99.9)).abs() < 1e-9);
         assert!(distance(99.9, 100.0).is_finite());
         let svg = plot.draw().into_string();
         assert_eq!(svg.matches("<circle").count(), 4);
         assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
-        let empty = Plot { axis: "MACs", unit: "ns", lines: Vec::new() };
+        let empty = Plot { axis_name: "MACs", unit: "ns", lines: Vec::new() };
         assert!(empty.draw().into_string().contains("disturbed"));
     }
 }

@@ -5,7 +5,7 @@
 
 use maud::{Markup, PreEscaped, html};
 
-use super::number::label;
+use super::number::axis_label;
 use super::plot::{Scale, round_to_tenth, ticks};
 use super::text::is_shown;
 use super::{Better, Document, Pair};
@@ -110,8 +110,8 @@ impl Grid<'_> {
 
     /// The x coordinate of the first panel, which leaves room for the longest row label.
     fn left_margin(&self) -> f64 {
-        let longest = self.points.iter().map(|mark| mark.row.chars().count()).max();
-        2.0 * MARGIN + longest.unwrap_or_default() as f64 * CHARACTER_WIDTH
+        let max_label_len = self.points.iter().map(|mark| mark.row.chars().count()).max();
+        2.0 * MARGIN + max_label_len.unwrap_or_default() as f64 * CHARACTER_WIDTH
     }
 
     fn width(&self) -> f64 {
@@ -133,7 +133,7 @@ impl Grid<'_> {
             interval_bounds.iter().map(|end| end.ln()),
             [0.0, PANEL_WIDTH - VALUE_WIDTH],
         );
-        let x = |ratio: f64| round_to_tenth(scale.at(ratio.ln()));
+        let x = |ratio: f64| round_to_tenth(scale.to_svg(ratio.ln()));
         let ticks = Spread::of(interval_bounds.iter().copied()).map_or(
             Vec::new(),
             |Spread { low, high, .. }| {
@@ -154,7 +154,7 @@ impl Grid<'_> {
                     text.panel x=(x(1.0)) y=(top - 8.0) { (panel) }
                     @for &tick in &ticks {
                         line.grid.parity[tick == 1.0] x1=(x(tick)) x2=(x(tick)) y1=(top) y2=(bottom) {}
-                        text.tick x=(x(tick)) y=(bottom + 15.0) { (label(tick)) }
+                        text.tick x=(x(tick)) y=(bottom + 15.0) { (axis_label(tick)) }
                     }
                     @for mark in self.points.iter().filter(|mark| mark.panel == panel) {
                         @let y = y(rows.iter().take_while(|row| **row != mark.row).count());

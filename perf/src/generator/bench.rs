@@ -60,12 +60,12 @@ impl Bench {
 
     /// Sends and receives the traffic that `plan` describes, on the calling thread.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
-        let missed_before = self.missed();
+        let missed_before = self.missed_frames();
         let run = self.tester.run(plan, cancel);
-        Run { missed: self.missed() - missed_before, ..run }
+        Run { missed: self.missed_frames() - missed_before, ..run }
     }
 
-    fn missed(&self) -> u64 {
+    fn missed_frames(&self) -> u64 {
         match &self.ports {
             BenchPorts::Devices(devices) => devices.missed(),
             BenchPorts::Memory { .. } => 0,

@@ -20,7 +20,7 @@ use super::tester::TesterIo;
 const RX_BUFFERS: u32 = 4096;
 
 /// Packet memory for both devices, their transmit rings and frames in flight. Jumbo frames use the large buffers.
-const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * RX_BUFFERS as usize, runs: 512 };
+const POOL_GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * RX_BUFFERS as usize, runs: 512 };
 
 /// The I/O backend for sending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,15 +77,15 @@ pub fn open(
     (sender, backend): (DeviceRef<'_>, SendBackend),
     receiver: Option<DeviceRef<'_>>,
 ) -> Result<(OpenDevices, TesterIo), DeviceError> {
-    let pool = Arena::create(GEOMETRY)?.remove(0);
+    let pool = Arena::create(POOL_GEOMETRY)?.remove(0);
     let frame_owners = Arc::new(Ledger::new(Arc::clone(pool.arena())));
     let umem = sender.netns.run(|| Umem::register(frame_owners))??;
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     let mut receiver_claim = None;
     if let Some(DeviceRef { netns, device }) = receiver {
         let settings = (PortId(1), RX_BUFFERS);
-        let take = || Ok(Claim::take(&umem, pins, device, settings)?);
-        let (claim, queues) = netns.run(|| retry_while_busy(take))??;
+        let claim_device = || Ok(Claim::take(&umem, pins, device, settings)?);
+        let (claim, queues) = netns.run(|| retry_while_busy(claim_device))??;
         ports.extend(queues.into_iter().map(|port| Box::new(port) as Box<dyn Port>));
         receiver_claim = Some((Netns::open(netns.path())?, claim));
     }

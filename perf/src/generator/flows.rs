@@ -131,12 +131,12 @@ impl Samples {
 
     #[inline(always)]
     pub(super) fn next(&mut self) -> u32 {
-        let draw = self.values[self.next];
+        let sample = self.values[self.next];
         self.next += 1;
         if self.next == self.values.len() {
             self.next = 0;
         }
-        draw
+        sample
     }
 }
 
@@ -202,14 +202,14 @@ mod tests {
     #[test]
     fn samples_follow_the_uniform_zipf_and_round_robin_orders() {
         let share_of_first_ten = |order| {
-            let draws = Samples::of_flows(1009, order, &mut Random(67));
-            let count = draws.values.iter().filter(|flow| **flow < 10).count();
-            count as f64 / draws.values.len() as f64
+            let samples = Samples::of_flows(1009, order, &mut Random(67));
+            let count = samples.values.iter().filter(|flow| **flow < 10).count();
+            count as f64 / samples.values.len() as f64
         };
         assert!((0.005..0.015).contains(&share_of_first_ten(Order::Uniform)));
         // The ratio of the harmonic numbers H(10) / H(1009) is 2.93 / 7.49.
         assert!((0.37..0.41).contains(&share_of_first_ten(Order::Zipf(1.0))));
-        let mut draws = Samples::of_flows(3, Order::RoundRobin, &mut Random(67));
-        assert_eq!([0; 7].map(|_| draws.next()), [0, 1, 2, 0, 1, 2, 0]);
+        let mut samples = Samples::of_flows(3, Order::RoundRobin, &mut Random(67));
+        assert_eq!([0; 7].map(|_| samples.next()), [0, 1, 2, 0, 1, 2, 0]);
     }
 }

@@ -12,7 +12,7 @@ use zerocopy::{FromZeros, IntoBytes};
 use super::flows::{FlowAddresses, Flows};
 use super::stamp::STAMP_LEN;
 use super::stream::{StreamSpec, StreamSpecError};
-use crate::headers::{at, length, over_ethernet, over_ipv4, over_ipv6, over_udp, udp_frame};
+use crate::headers::{at, ethernet_frame, ipv4_packet, ipv6_packet, length, over_udp, udp_frame};
 use crate::pipeline::traffic::Random;
 
 /// The transport protocol of generated frames.
@@ -69,23 +69,23 @@ impl Template {
         if usize::from(size) < min_len {
             return Err(StreamSpecError::TooShort { size, least: min_len });
         }
-        let payload = pattern(usize::from(size) - headers_len);
+        let payload = random_payload(usize::from(size) - headers_len);
         let body_sum = Sum::of(&payload[..payload.len() - STAMP_LEN]);
         let segment = transport.build_segment(is_ipv4, flows.port, &payload);
         let protocol = transport.protocol(is_ipv4);
         let (ethertype, packet) = match is_ipv4 {
-            true => (ethernet::IPV4, over_ipv4(protocol, &segment)),
-            false => (ethernet::IPV6, over_ipv6(protocol, &segment)),
+            true => (ethernet::IPV4, ipv4_packet(protocol, &segment)),
+            false => (ethernet::IPV6, ipv6_packet(protocol, &segment)),
         };
-        let frame = over_ethernet([MacAddr::default(); 2], tags, ethertype, &packet);
-        let outer = tunnel.as_ref().map_or(Vec::new(), |tunnel| tunnel.headers(&frame));
-        let l2 = outer.len();
+        let frame = ethernet_frame([MacAddr::default(); 2], tags, ethertype, &packet);
+        let outer_headers = tunnel.as_ref().map_or(Vec::new(), |tunnel| tunnel.headers(&frame));
+        let l2 = outer_headers.len();
         if l2 + frame.len() > usize::from(u16::MAX) {
             return Err(StreamSpecError::TooLong(size));
         }
         let segment_length = length(segment.len()).get();
         Ok(Self {
-            bytes: [outer, frame].concat(),
+            bytes: [outer_headers, frame].concat(),
             l2,
             l3: l2 + l3,
             l4: l2 + l4,
@@ -117,8 +117,8 @@ impl Template {
     /// Writes the source port and the pseudo-header sum, as a partial checksum for the kernel to complete.
     #[inline(always)]
     pub(super) fn write_partial_checksum(&self, frame: &mut [u8], source_port: u16) {
-        let sum =
-            Sum::of(addresses(&frame[self.l3..self.l4])).combine(Sum::word(protocol::UDP.into()));
+        let sum = Sum::of(address_bytes(&frame[self.l3..self.l4]))
+            .combine(Sum::word(protocol::UDP.into()));
         let header: &mut udp::Header = at(frame, self.l4);
         header.source_port = source_port.into();
         header.checksum = sum.combine(Sum::word(header.length.get())).fold();
@@ -126,12 +126,12 @@ impl Template {
 
     /// Writes the MAC and IP addresses, and the IPv4 header checksum.
     #[inline(always)]
-    pub(super) fn address(&self, frame: &mut [u8], flows: &Flows, flow: &FlowAddresses) {
+    pub(super) fn write_addresses(&self, frame: &mut [u8], flows: &Flows, flow: &FlowAddresses) {
         let l2: &mut ethernet::Header = at(frame, self.l2);
         [l2.source, l2.destination] = flow.macs;
-        let bases = [flows.sources.address, flows.destinations.address];
+        let base_addresses = [flows.sources.address, flows.destinations.address];
         let [source, destination] = flow.hosts;
-        match bases {
+        match base_addresses {
             [IpAddr::V4(from), IpAddr::V4(to)] => {
                 let l3: &mut ipv4::Header = at(frame, self.l3);
                 l3.source_address = from.to_bits().wrapping_add(source).to_be_bytes();
@@ -217,7 +217,7 @@ pub(super) fn finish_outer(tunnel: &Tunnel, frame: &mut [u8], l2: usize, flow: u
 
 /// The bytes of the source and destination addresses in an IPv4 or IPv6 header without options.
 #[inline(always)]
-pub(super) fn addresses(header: &[u8]) -> &[u8] {
+pub(super) fn address_bytes(header: &[u8]) -> &[u8] {
     let start = if header.len() == ipv4::HEADER_LEN { 12 } else { 8 };
     &header[start..]
 }
@@ -228,7 +228,7 @@ pub(super) fn low_half(word: u32) -> u16 {
 }
 
 /// A pseudo-random payload, so that a shift of its bytes is detected.
-fn pattern(length: usize) -> Vec<u8> {
+fn random_payload(length: usize) -> Vec<u8> {
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
     (0..length).map(|_| random.below(256).to_le_bytes()[0]).collect()
 }

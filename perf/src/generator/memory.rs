@@ -30,7 +30,7 @@ pub use crate::released::generator::memory::*;
 const QUEUE_DEPTH: usize = 1024;
 
 /// Packet memory for the rings of both ports, and as much again for frames in processing.
-const GEOMETRY: Geometry = Geometry { owners: 2, small: 8 * QUEUE_DEPTH, runs: 64 };
+const POOL_GEOMETRY: Geometry = Geometry { owners: 2, small: 8 * QUEUE_DEPTH, runs: 64 };
 
 /// The size of the learned FDB, in cache lines.
 const FDB_LINES: usize = 1 << 16;
@@ -50,15 +50,15 @@ pub const THREAD: &str = "worker-0";
 /// in `destinations` are behind the second port. The first port accepts any source.
 pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, TesterIo), Error> {
     let publication = Arc::new(Publication::new(Arc::new(tables(destinations)), 1));
-    let mut pools = Arena::create(GEOMETRY)?;
+    let mut pools = Arena::create(POOL_GEOMETRY)?;
     let (tester_pool, worker) = (pools.remove(1), pools.remove(0));
     let handle = start_worker(core, &publication, worker, FDB_LINES)?;
     let counters = <[Arc<PortCounters>; 2]>::default();
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     for (number, counters) in [PortId(0), PortId(1)].into_iter().zip(&counters) {
-        let (worker_end, far) = Memory::pair(number, QUEUE_DEPTH, Capabilities::default());
+        let (worker_end, far_end) = Memory::pair(number, QUEUE_DEPTH, Capabilities::default());
         handle.attach(number, Placement::Here(Box::new(worker_end)), Arc::clone(counters))?;
-        ports.push(Box::new(TesterPort { far, waker: Arc::clone(handle.bell()) }));
+        ports.push(Box::new(TesterPort { far_end, waker: Arc::clone(handle.bell()) }));
     }
     let worker = MemoryWorker { _handle: handle, _publication: publication, counters };
     Ok((worker, TesterIo { pool: tester_pool, ports }))
@@ -74,7 +74,7 @@ fn tables(destinations: Vec<MacAddr>) -> Tables {
 
 /// The packet generator's end of an in-memory port.
 struct TesterPort {
-    far: FarEnd,
+    far_end: FarEnd,
     waker: Arc<Bell>,
 }
 
@@ -87,8 +87,8 @@ impl Port for TesterPort {
         _now: Nanos,
         _counters: &PortCounters,
     ) -> ReceiveStatus {
-        let count = self.far.rx.slots().min(budget);
-        if let Ok(chunk) = self.far.rx.read_chunk(count) {
+        let count = self.far_end.rx.slots().min(budget);
+        if let Ok(chunk) = self.far_end.rx.read_chunk(count) {
             batch.extend(chunk);
         }
         if count > 0 { ReceiveStatus::More } else { ReceiveStatus::Empty }
@@ -97,7 +97,7 @@ impl Port for TesterPort {
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let mut refused = Refused::default();
         for packet in packets.drain(..) {
-            if let Err(rtrb::PushError::Full(packet)) = self.far.tx.push(packet) {
+            if let Err(rtrb::PushError::Full(packet)) = self.far_end.tx.push(packet) {
                 refused.full(&packet);
                 pool.give(packet.into_frame());
             }
@@ -116,7 +116,7 @@ impl Port for TesterPort {
     }
 
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
-        while let Ok(packet) = self.far.rx.pop() {
+        while let Ok(packet) = self.far_end.rx.pop() {
             frames.push(packet.into_frame());
         }
     }

@@ -33,30 +33,30 @@ impl Rate {
 pub(super) struct Pacer {
     pub(super) start: Instant,
     /// The mean number of cycles between two frames; `None` without a limit.
-    interval: Option<f64>,
+    interval_cycles: Option<f64>,
     burst: u64,
-    planned: u64,
+    scheduled_frames: u64,
 }
 
 impl Pacer {
     /// Creates a schedule that starts now, for a counter that runs at `frequency` Hz.
     pub(super) fn new(frequency: u64, packets_per_second: Option<f64>, burst: u64) -> Self {
-        let interval = packets_per_second.map(|rate| frequency as f64 / rate);
-        Self { start: Instant::now(), interval, burst: burst.max(1), planned: 0 }
+        let interval_cycles = packets_per_second.map(|rate| frequency as f64 / rate);
+        Self { start: Instant::now(), interval_cycles, burst: burst.max(1), scheduled_frames: 0 }
     }
 
     /// Takes the next `count` frames of one burst if they are due, and returns their scheduled time.
     #[inline(always)]
-    pub(super) fn next(&mut self, now: Instant, count: u64) -> Option<Instant> {
-        let Some(interval) = self.interval else {
-            self.planned += count;
+    pub(super) fn next_due(&mut self, now: Instant, count: u64) -> Option<Instant> {
+        let Some(interval) = self.interval_cycles else {
+            self.scheduled_frames += count;
             return Some(now);
         };
-        let first_of_burst = self.planned - self.planned % self.burst;
+        let first_of_burst = self.scheduled_frames - self.scheduled_frames % self.burst;
         // Round to the nearest cycle, because the product can be slightly below the exact integer.
         let due = Instant(self.start.0 + truncate(first_of_burst as f64 * interval + 0.5));
         (due <= now).then(|| {
-            self.planned += count;
+            self.scheduled_frames += count;
             due
         })
     }
@@ -75,7 +75,7 @@ pub(super) fn truncate(value: f64) -> u64 {
 }
 
 /// Converts cycles of the time-stamp counter to a duration.
-pub(super) fn duration(cycles: u64) -> Duration {
+pub(super) fn to_duration(cycles: u64) -> Duration {
     Duration::from_secs_f64(cycles as f64 / cpu::tsc_frequency() as f64)
 }
 
@@ -83,9 +83,9 @@ pub(super) fn duration(cycles: u64) -> Duration {
 mod tests {
     use super::*;
 
-    fn due(pacer: &mut Pacer, cycles: u64) -> u64 {
+    fn count_due(pacer: &mut Pacer, cycles: u64) -> u64 {
         let now = Instant(pacer.start.0 + cycles);
-        std::iter::from_fn(|| pacer.next(now, 1)).count() as u64
+        std::iter::from_fn(|| pacer.next_due(now, 1)).count() as u64
     }
 
     #[test]
@@ -93,10 +93,10 @@ mod tests {
         for frequency in (1_000_000_000..5_000_000_000).step_by(1_000_003) {
             let rate = Some(frequency as f64 / 100.0);
             let mut pacer = Pacer::new(frequency, rate, 1);
-            let sent = [0, 99, 100, 350].map(|cycles| due(&mut pacer, cycles));
+            let sent = [0, 99, 100, 350].map(|cycles| count_due(&mut pacer, cycles));
             assert_eq!(sent, [1, 0, 1, 2], "at {frequency} Hz");
             let mut bursts = Pacer::new(frequency, rate, 7);
-            let sent = [0, 699, 700].map(|cycles| due(&mut bursts, cycles));
+            let sent = [0, 699, 700].map(|cycles| count_due(&mut bursts, cycles));
             assert_eq!(sent, [7, 0, 7], "at {frequency} Hz");
         }
     }
@@ -105,6 +105,6 @@ mod tests {
     fn bit_rate_is_converted_by_the_mean_frame_length() {
         assert_eq!(Rate::Bits(8e6).packets_per_second(100.0), Some(1e4));
         assert_eq!(Rate::Unlimited.packets_per_second(100.0), None);
-        assert!(to_cycles(duration(1 << 20)).abs_diff(1 << 20) < 8);
+        assert!(to_cycles(to_duration(1 << 20)).abs_diff(1 << 20) < 8);
     }
 }

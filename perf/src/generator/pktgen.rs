@@ -50,7 +50,7 @@ pub fn run(
     if !root.join("pgctrl").exists() {
         return Err(KernelError::NotThere);
     }
-    let commands = commands(spec, rate, amount)?;
+    let commands = device_commands(spec, rate, amount)?;
     let kthread = root.join(format!("kpktgend_{core}"));
     command(&kthread, "rem_device_all")?;
     command(&kthread, &format!("add_device {device}"))?;
@@ -84,7 +84,7 @@ fn command(path: &Path, line: &str) -> Result<(), KernelError> {
 }
 
 /// The pktgen commands that configure the stream, to be written to the device's file under `/proc`.
-fn commands(
+fn device_commands(
     spec: &StreamSpec,
     rate: Option<f64>,
     amount: Amount,
@@ -112,8 +112,8 @@ fn commands(
         "udp_src_min 1024".to_owned(),
         format!("udp_src_max {}", 1024 + flows.count.min(64_512)),
     ];
-    commands.extend(range("src", &flows.sources));
-    commands.extend(range("dst", &flows.destinations));
+    commands.extend(range_commands("src", &flows.sources));
+    commands.extend(range_commands("dst", &flows.destinations));
     commands.extend(rate.map(|rate| format!("ratep {rate:.0}")));
     commands.extend(tags.first().map(|tag| format!("vlan_id {}", tag.vid())));
     if flows.order == Order::Uniform {
@@ -124,7 +124,7 @@ fn commands(
 }
 
 /// The commands for an address range. `side` is `src` or `dst`.
-fn range(side: &str, hosts: &AddressRange) -> Vec<String> {
+fn range_commands(side: &str, hosts: &AddressRange) -> Vec<String> {
     match hosts.address {
         IpAddr::V4(first) => {
             let last = std::net::Ipv4Addr::from(first.to_bits().wrapping_add(hosts.count - 1));

@@ -74,7 +74,7 @@ impl Replay {
 
     /// The next frame, if it is due. The first call starts the replay's clock.
     #[inline(always)]
-    pub(super) fn due(&mut self, now: Instant) -> Option<&[u8]> {
+    pub(super) fn due_frame(&mut self, now: Instant) -> Option<&[u8]> {
         let start = *self.start.get_or_insert(now);
         let (due, range) = self.frames.get(self.next)?;
         if now.0 - start.0 < *due { None } else { self.bytes.get(range.clone()) }
@@ -90,7 +90,7 @@ impl Replay {
     }
 
     /// Whether every frame was sent.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.next == self.frames.len()
     }
 }
@@ -127,16 +127,16 @@ mod tests {
             let mut due = |us| {
                 let now = Instant(start.0 + cycles(us));
                 let next = || {
-                    let mark = replay.due(now)?[0];
+                    let mark = replay.due_frame(now)?[0];
                     replay.advance();
                     Some(mark)
                 };
                 std::iter::from_fn(next).collect::<Vec<_>>()
             };
             assert_eq!([due(0), due(due_us - 1), due(due_us + 1)], [vec![0, 1], vec![], vec![2]]);
-            assert!(replay.is_over());
+            assert!(replay.is_finished());
             replay.rewind();
-            assert!(!replay.is_over() && replay.due(start).is_some());
+            assert!(!replay.is_finished() && replay.due_frame(start).is_some());
         }
     }
 

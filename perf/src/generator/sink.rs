@@ -34,8 +34,8 @@ pub struct Arrivals {
 #[derive(Debug)]
 pub struct Sink {
     /// The run identifier that frames must have in their trailer. `None` if frames have no trailer and are only counted.
-    run: Option<u16>,
-    flows: Vec<ReplayWindow>,
+    run_id: Option<u16>,
+    windows: Vec<ReplayWindow>,
     arrivals: Arrivals,
     latencies: Histogram<u64>,
 }
@@ -44,8 +44,8 @@ pub struct Sink {
 #[derive(Clone, Copy, Default, Debug)]
 struct ReplayWindow {
     /// One more than the highest sequence number received.
-    next: u32,
-    /// A bitmap of which of the 64 sequence numbers below `next` have been received. Bit 0 stands for `next - 1`.
+    next_sequence: u32,
+    /// A bitmap of which of the 64 sequence numbers below `next_sequence` have been received. Bit 0 stands for `next - 1`.
     bitmap: u64,
 }
 
@@ -68,12 +68,12 @@ impl Sink {
         Self::of(None, 0)
     }
 
-    fn of(run: Option<u16>, flows: u32) -> Self {
+    fn of(run_id: Option<u16>, flows: u32) -> Self {
         // Three significant digits give a precision of 0.1 %.
         let latencies = Histogram::new_with_max(MAX_LATENCY_CYCLES, 3);
         Self {
-            run,
-            flows: vec![ReplayWindow::default(); flows as usize],
+            run_id,
+            windows: vec![ReplayWindow::default(); flows as usize],
             arrivals: Arrivals::default(),
             latencies: latencies.unwrap_or_else(|_| unreachable!("the bounds are possible ones")),
         }
@@ -83,9 +83,9 @@ impl Sink {
     #[inline]
     pub fn take(&mut self, packet: &Packet, now: Instant) {
         let frame = packet.data();
-        let Some(run) = self.run else { return self.arrivals.count(frame) };
+        let Some(run) = self.run_id else { return self.arrivals.count(frame) };
         let stamp = Stamp::read(frame).filter(|stamp| stamp.run.get() == run);
-        let flow = stamp.and_then(|stamp| self.flows.get_mut(stamp.flow.get() as usize));
+        let flow = stamp.and_then(|stamp| self.windows.get_mut(stamp.flow.get() as usize));
         let (Some(stamp), Some(flow)) = (stamp, flow) else {
             self.arrivals.foreign += 1;
             return;
@@ -142,13 +142,13 @@ fn has_valid_checksum(packet: &Packet) -> bool {
 impl ReplayWindow {
     #[inline(always)]
     fn record(&mut self, sequence: u32) -> Arrival {
-        let distance = sequence.wrapping_sub(self.next);
+        let distance = sequence.wrapping_sub(self.next_sequence);
         if distance < 1 << 31 {
             self.bitmap = self.bitmap.checked_shl(distance.saturating_add(1)).unwrap_or(0) | 1;
-            self.next = sequence.wrapping_add(1);
+            self.next_sequence = sequence.wrapping_add(1);
             return Arrival::InOrder;
         }
-        let age = self.next.wrapping_sub(sequence).wrapping_sub(1);
+        let age = self.next_sequence.wrapping_sub(sequence).wrapping_sub(1);
         let bit = 1_u64.checked_shl(age).unwrap_or(0);
         // A frame older than the window cannot be distinguished from a duplicate.
         if bit == 0 || self.bitmap & bit != 0 {
@@ -175,7 +175,7 @@ mod tests {
             Duplicate, Duplicate,
         ];
         assert_eq!(arrivals, expected);
-        let mut wrapping_flow = ReplayWindow { next: u32::MAX, bitmap: 0 };
+        let mut wrapping_flow = ReplayWindow { next_sequence: u32::MAX, bitmap: 0 };
         let arrivals = [u32::MAX, 0, u32::MAX].map(|sequence| wrapping_flow.record(sequence));
         assert_eq!(arrivals, [InOrder, InOrder, Duplicate]);
     }

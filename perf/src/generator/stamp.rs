@@ -49,20 +49,20 @@ impl Instant {
     /// The time-stamp counter's value in the 32-bit format of [`Stamp::time`].
     #[inline(always)]
     pub fn to_stamp(self) -> U32 {
-        U32::new(self.in_units())
+        U32::new(self.stamp_units())
     }
 
     /// The cycles since a stamp's time, to within 32, for latencies below 50 seconds. Zero for a stamp slightly
     /// in the future, as clock skew between cores can cause.
     #[inline(always)]
     pub fn since(self, stamp: U32) -> u64 {
-        let units = self.in_units().wrapping_sub(stamp.get());
+        let units = self.stamp_units().wrapping_sub(stamp.get());
         if units > u32::MAX / 8 * 7 { 0 } else { u64::from(units) << TIME_SHIFT }
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "the lower bits are what is wanted")]
     #[inline(always)]
-    fn in_units(self) -> u32 {
+    fn stamp_units(self) -> u32 {
         (self.0 >> TIME_SHIFT) as u32
     }
 }

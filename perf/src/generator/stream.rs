@@ -10,7 +10,7 @@ use dataplane::wire::{icmpv6, tcp, udp};
 use thiserror::Error;
 
 use super::flows::{AddressRange, Flows, Order, Samples};
-use super::frame::{Template, Transport, Tunnel, addresses, finish_outer, low_half};
+use super::frame::{Template, Transport, Tunnel, address_bytes, finish_outer, low_half};
 use super::stamp::{Instant, Stamp};
 use crate::headers::{at, length};
 use crate::pipeline::traffic::Random;
@@ -160,10 +160,10 @@ impl Stream {
         let template = self.template(size);
         let frame = &mut buffer[..template.bytes.len()];
         frame.copy_from_slice(&template.bytes);
-        self.stamp(&mut frame[template.payload..], flow, sequence, due, template.body);
-        let (connection, index) = self.connection(sequence);
+        self.write_stamp(&mut frame[template.payload..], flow, sequence, due, template.body);
+        let (connection, index) = self.connection_index(sequence);
         let addresses = self.spec.flows.addresses_of(flow, connection);
-        template.address(frame, &self.spec.flows, &addresses);
+        template.write_addresses(frame, &self.spec.flows, &addresses);
         self.write_transport(template, frame, addresses.source_port, index);
         if let Some(tunnel) = &self.spec.tunnel {
             finish_outer(tunnel, frame, template.l2, flow);
@@ -185,20 +185,20 @@ impl Stream {
     #[inline]
     pub fn write_train(&mut self, buffer: &mut [u8], due: Instant, count: u32) -> (usize, Offload) {
         let (size, flow) = (self.sizes.next(), self.order.next());
-        let first = self.take_sequence_numbers(flow, count);
+        let first_sequence = self.take_sequence_numbers(flow, count);
         let template = self.template(size);
         let (headers, payload) = template.bytes.split_at(template.payload);
         let length = headers.len() + payload.len() * count as usize;
         let frame = &mut buffer[..length];
         frame[..headers.len()].copy_from_slice(headers);
         let segments = frame[headers.len()..].chunks_exact_mut(payload.len());
-        for (segment, sequence) in segments.zip(first..) {
+        for (segment, sequence) in segments.zip(first_sequence..) {
             segment.copy_from_slice(payload);
-            self.stamp(segment, flow, sequence, due, template.body);
+            self.write_stamp(segment, flow, sequence, due, template.body);
         }
         let addresses = self.spec.flows.addresses_of(flow, 0);
         let offload = template.make_gso(frame, payload.len());
-        template.address(frame, &self.spec.flows, &addresses);
+        template.write_addresses(frame, &self.spec.flows, &addresses);
         template.write_partial_checksum(frame, addresses.source_port);
         (length, offload)
     }
@@ -211,7 +211,7 @@ impl Stream {
     }
 
     #[inline(always)]
-    fn stamp(&self, payload: &mut [u8], flow: u32, sequence: u32, due: Instant, body: Sum) {
+    fn write_stamp(&self, payload: &mut [u8], flow: u32, sequence: u32, due: Instant, body: Sum) {
         let stamp = Stamp {
             run: self.run.into(),
             check: 0.into(),
@@ -230,7 +230,7 @@ impl Stream {
     /// Splits a flow's sequence number into the index of its TCP connection and the packet's index within that connection. A flow with one
     /// endless connection skips the SYN.
     #[inline(always)]
-    fn connection(&self, sequence: u32) -> (u32, u32) {
+    fn connection_index(&self, sequence: u32) -> (u32, u32) {
         match self.spec.flows.connection {
             Some(length) => (sequence / length.max(1), sequence % length.max(1)),
             None => (0, sequence.saturating_add(1)),
@@ -240,7 +240,7 @@ impl Stream {
     #[inline(always)]
     fn write_transport(&self, template: &Template, frame: &mut [u8], source_port: u16, index: u32) {
         let Template { l3, l4, payload, pseudo_header_sum, .. } = *template;
-        let addresses = addresses(&frame[l3..l4]);
+        let addresses = address_bytes(&frame[l3..l4]);
         let sum = pseudo_header_sum.combine(Sum::of(addresses));
         let payload_len = u32::try_from(frame.len() - payload).unwrap_or(0);
         match self.spec.transport {
@@ -253,7 +253,7 @@ impl Stream {
                 let header: &mut tcp::Header = at(frame, l4);
                 header.source_port = source_port.into();
                 header.sequence_number = index.wrapping_mul(payload_len).into();
-                header.flags = self.flags(index);
+                header.flags = self.tcp_flags(index);
                 let sum = sum.combine(Sum::of(&frame[l4..payload]));
                 at::<tcp::Header>(frame, l4).checksum = sum.checksum();
             }
@@ -271,7 +271,7 @@ impl Stream {
 
     /// The TCP flags of the packet with this index in its connection.
     #[inline(always)]
-    fn flags(&self, index: u32) -> u8 {
+    fn tcp_flags(&self, index: u32) -> u8 {
         match index {
             0 => tcp::SYN,
             last if self.spec.flows.connection == Some(last + 1) => tcp::FIN | tcp::ACK,
@@ -323,7 +323,7 @@ mod tests {
     }
 
     /// Asserts that heddle's parser, `etherparse` and the stamp all accept the frame.
-    fn check(frame: &[u8]) {
+    fn assert_valid(frame: &[u8]) {
         let layers = Layers::of(frame).unwrap();
         assert!(layers.end == frame.len() && checksum::verify(frame, &layers), "{layers:?}");
         let headers = PacketHeaders::from_ethernet_slice(frame).unwrap();
@@ -345,14 +345,14 @@ mod tests {
                 let plain = spec(v6, transport);
                 let tagged = StreamSpec { tags: tags(), ..plain.clone() };
                 for spec in [&plain, &tagged] {
-                    frames(spec.clone(), 257).iter().for_each(|frame| check(frame));
+                    frames(spec.clone(), 257).iter().for_each(|frame| assert_valid(frame));
                 }
                 for is_outer_v6 in [false, true] {
                     let tunnel = Some(tunnel(is_outer_v6));
                     for frame in frames(StreamSpec { tunnel, ..tagged.clone() }, 67) {
-                        check(&frame);
+                        assert_valid(&frame);
                         let overhead = if is_outer_v6 { 78 } else { 58 };
-                        check(&frame[overhead..]);
+                        assert_valid(&frame[overhead..]);
                     }
                 }
             }
@@ -375,7 +375,7 @@ mod tests {
                 segmentation
                     .write(sequence, &buffer[..length], &mut frame, Finish::Complete)
                     .unwrap();
-                check(&frame);
+                assert_valid(&frame);
                 assert_eq!(Stamp::read(&frame).unwrap().sequence.get() as usize, sequence);
             }
         }

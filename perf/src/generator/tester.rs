@@ -10,7 +10,7 @@ use dataplane::port::Port;
 use dataplane::time::Nanos;
 use hdrhistogram::Histogram;
 
-use super::pace::{Pacer, duration, to_cycles, truncate};
+use super::pace::{Pacer, to_cycles, to_duration, truncate};
 use super::replay::Replay;
 use super::sink::{Arrivals, Sink};
 use super::stamp::Instant;
@@ -104,7 +104,7 @@ pub struct Tester {
 impl Source {
     /// Builds the next packet, if it is due and a buffer is free: a single frame, or a GSO packet of `count` frames.
     #[inline(always)]
-    fn next(
+    fn next_packet(
         &mut self,
         pool: &mut Pool,
         pacer: &mut Pacer,
@@ -115,7 +115,7 @@ impl Source {
             Self::Stream(stream) => {
                 let capacity = stream.longest() * usize::try_from(count).unwrap_or(1);
                 let mut packet = Packet::with_room(pool, PORT, capacity).ok()?;
-                let Some(due) = pacer.next(now, count) else {
+                let Some(due) = pacer.next_due(now, count) else {
                     pool.give(packet.into_frame());
                     return None;
                 };
@@ -127,12 +127,12 @@ impl Source {
                         length
                     }
                 };
-                let fits = packet.set_len(length);
-                debug_assert!(fits, "there is room for the longest");
+                let has_room = packet.set_len(length);
+                debug_assert!(has_room, "there is room for the longest");
                 Some(packet)
             }
             Self::Replay(replay) => {
-                let packet = Packet::holding(pool, PORT, replay.due(now)?).ok()?;
+                let packet = Packet::holding(pool, PORT, replay.due_frame(now)?).ok()?;
                 replay.advance();
                 Some(packet)
             }
@@ -156,7 +156,7 @@ impl Source {
     }
 
     fn is_over(&self) -> bool {
-        matches!(self, Self::Replay(replay) if replay.is_over())
+        matches!(self, Self::Replay(replay) if replay.is_finished())
     }
 }
 
@@ -174,7 +174,7 @@ impl Plan {
 impl Amount {
     /// The number of frames that remain after `elapsed` time and `sent` frames.
     #[inline(always)]
-    fn remaining(self, elapsed: Duration, sent: u64) -> u64 {
+    fn frames_left(self, elapsed: Duration, sent: u64) -> u64 {
         match self {
             Self::Time(time) if elapsed >= time => 0,
             Self::Time(_) => u64::MAX,
@@ -218,7 +218,7 @@ impl Tester {
             let now = Instant::now();
             longest_gap = longest_gap.max(now.0 - last.0);
             last = now;
-            let remaining = plan.amount.remaining(duration(now.0 - start.0), intended);
+            let remaining = plan.amount.frames_left(to_duration(now.0 - start.0), intended);
             if remaining == 0 || self.source.is_over() {
                 break;
             }
@@ -235,7 +235,7 @@ impl Tester {
             intended += batch_len;
             sent += self.send(batch_len);
         }
-        let seconds = duration(last.0 - start.0).as_secs_f64();
+        let seconds = to_duration(last.0 - start.0).as_secs_f64();
         let conditions = meter.stop(longest_gap);
         self.drain(sent);
         let (arrivals, latencies) = (self.sink.arrivals(), self.sink.latencies().clone());
@@ -260,7 +260,7 @@ impl Tester {
         let (limit, mut frame_count) = (limit.min(BATCH as u64), 0);
         while frame_count < limit {
             let segments = limit.min(*gso_segments);
-            let Some(packet) = source.next(pool, pacer, now, segments) else { break };
+            let Some(packet) = source.next_packet(pool, pacer, now, segments) else { break };
             batch.push(packet);
             frame_count += segments;
         }

@@ -167,7 +167,7 @@ mod tests {
         }
     }
 
-    fn take_down(container: &Container) {
+    fn set_link_down(container: &Container) {
         container.with_device("eth0", Netlink::set_down).unwrap();
     }
 
@@ -198,7 +198,7 @@ mod tests {
         let udp::Arrivals { sent, received, out_of_order, longest_gap_us } = intact_flow;
         assert_eq!((sent, received, out_of_order), (100, 100, 0));
         assert!(longest_gap_us > 0);
-        take_down(&bridged.containers[1]);
+        set_link_down(&bridged.containers[1]);
         // The server's device is down, but a socket can still bind to its address.
         let lost_flow = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
         assert_eq!((lost_flow.sent, lost_flow.received), (100, 0));
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn link_down_during_a_transfer_is_reported_as_a_stall() {
         let bridged = BridgedPair::new();
-        let error = transfer_error(&bridged, || take_down(&bridged.containers[1]));
+        let error = transfer_error(&bridged, || set_link_down(&bridged.containers[1]));
         assert!(matches!(error, traffic::Error::Stalled { bytes, .. } if bytes > 0), "{error}");
     }
 

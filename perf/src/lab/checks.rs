@@ -35,7 +35,7 @@ pub(super) struct Checks {
     is_quick: bool,
     machine: Machine,
     started: Instant,
-    bar: ProgressBar,
+    progress: ProgressBar,
 }
 
 /// One repeat of a measurement.
@@ -54,10 +54,10 @@ impl Sample {
 
 impl Checks {
     pub(super) fn new(lab: &Lab) -> Self {
-        let bar = crate::progress::spinner("{spinner} {elapsed} {pos} checks done: {msg}");
+        let progress = crate::progress::spinner("{spinner} {elapsed} {pos} checks done: {msg}");
         let (machine, started) = (Machine::current(), Instant::now());
         let (cancel, is_quick) = (lab.cancel().clone(), lab.is_quick);
-        Self { cancel, rows: Vec::new(), is_quick, machine, started, bar }
+        Self { cancel, rows: Vec::new(), is_quick, machine, started, progress }
     }
 
     /// Builds the scenario's report from the recorded rows.
@@ -68,8 +68,8 @@ impl Checks {
     }
 
     /// Shows the name of the running check in the progress spinner.
-    pub(super) fn begin(&self, check: &str) {
-        self.bar.set_message(check.to_owned());
+    pub(super) fn show_progress(&self, check: &str) {
+        self.progress.set_message(check.to_owned());
     }
 
     /// Adds rows to the report. Fails if a heddle daemon has exited, because all further checks would fail too.
@@ -81,7 +81,7 @@ impl Checks {
         self.cancel.check()?;
         switches.into_iter().try_for_each(Switch::check)?;
         self.rows.extend(rows);
-        self.bar.set_position(self.rows.len() as u64);
+        self.progress.set_position(self.rows.len() as u64);
         Ok(())
     }
 
@@ -93,14 +93,14 @@ impl Checks {
         heddle: &Pair<'_>,
         peer: Option<&Pair<'_>>,
     ) -> Result<Row, Error> {
-        self.begin(&check);
-        let trips =
+        self.show_progress(&check);
+        let run_pings =
             |pair: &Pair<'_>| ping::ping(pair.client, pair.address, PINGS, bytes, &self.cancel);
-        match (trips(heddle), peer.map(trips).transpose()) {
+        match (run_pings(heddle), peer.map(run_pings).transpose()) {
             (Ok(trips), Ok(baseline)) => {
                 let row = Row::plain(check, trips.lost() == 0, describe_loss(&trips));
-                let peer = baseline.as_ref().and_then(latency_figure);
-                Ok(Row { heddle: latency_figure(&trips), peer, ..row })
+                let baseline_figure = baseline.as_ref().and_then(latency_figure);
+                Ok(Row { heddle: latency_figure(&trips), peer: baseline_figure, ..row })
             }
             (Err(error), _) | (_, Err(error)) => failed_row(check, error),
         }
@@ -113,7 +113,7 @@ impl Checks {
         streams: usize,
         pair: &Pair<'_>,
     ) -> Result<Row, Error> {
-        self.begin(&check);
+        self.show_progress(&check);
         let bytes = INTEGRITY_CHECK_BYTES / if self.is_quick { QUICK_DIVISOR.into() } else { 1 };
         let results = [Direction::ClientSends, Direction::ServerSends].map(|direction| {
             let amount = Amount::BytesPerStream(bytes / streams as u64 + UNALIGNED_BYTES);
@@ -174,9 +174,9 @@ impl Checks {
         while last_event.elapsed() < STABLE_PERIOD && started.elapsed() < timeout {
             self.cancel.check()?;
             thread::sleep(Duration::from_millis(5));
-            let current = count();
-            if current > previous {
-                (last_event, previous) = (Instant::now(), current);
+            let event_count = count();
+            if event_count > previous {
+                (last_event, previous) = (Instant::now(), event_count);
             }
         }
         Ok(last_event - started)
@@ -191,9 +191,9 @@ impl Checks {
         sides: &mut [Side; 2],
         measure: impl FnMut(&mut Side) -> Result<Sample, Error>,
     ) -> Result<Row, Error> {
-        self.begin(check);
+        self.show_progress(check);
         match measure_interleaved(if self.is_quick { 1 } else { repeats }, sides, measure) {
-            Ok([heddle, baseline]) => Ok(heddle.compared_with(&baseline, unit, check)),
+            Ok([heddle, baseline]) => Ok(heddle.comparison_row(&baseline, unit, check)),
             Err(error) => failed_row(check.to_owned(), error),
         }
     }
@@ -225,7 +225,7 @@ struct Series {
 
 impl Series {
     /// A row with heddle's figure, the baseline's, and their ratio per repeat.
-    fn compared_with(&self, baseline: &Self, unit: Unit, check: &str) -> Row {
+    fn comparison_row(&self, baseline: &Self, unit: Unit, check: &str) -> Row {
         let note = match (self.retransmissions(), baseline.retransmissions()) {
             (0, 0) => String::new(),
             (heddle, baseline) => format!("{heddle} / {baseline} retransmissions"),
@@ -304,7 +304,7 @@ mod tests {
         })
         .unwrap();
         assert_eq!(order, [3.0, 2.0, 3.0, 2.0]);
-        let row = heddle.compared_with(&baseline, Unit::PerSecond, "");
+        let row = heddle.comparison_row(&baseline, Unit::PerSecond, "");
         assert!((row.ratio.unwrap().low - 1.5).abs() < 1e-9);
     }
 }

@@ -34,7 +34,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn launch(&mut self, host: usize) -> Result<(), Error> {
-        let host_table = network::host_table(self.lab, &self.hosts[host], &[]);
+        let host_table = network::host_toml(self.lab, &self.hosts[host], &[]);
         let text = format!("{host_table}\n[underlay]\ndevice = \"{}\"\n", self.device);
         self.switches[host] = Some(Switch::start(self.lab, &self.hosts[host], self.heddle, &text)?);
         Ok(())
@@ -65,7 +65,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn show(&self, host: usize, topic: &str) -> Result<Value, Error> {
-        query::topic(self.heddle, &self.api(host), topic)
+        query::show_json(self.heddle, &self.api(host), topic)
     }
 
     /// How many items of a list in `heddle show TOPIC` satisfy `is_match`.
@@ -80,7 +80,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Runs a command that prints an object, and returns the first address under `key`.
-    pub(crate) fn address_from(
+    pub(crate) fn query_address(
         &self,
         host: usize,
         arguments: &str,
@@ -101,6 +101,6 @@ impl<'a> Cluster<'a> {
     ) -> Result<IpAddr, Error> {
         let (name, netns) = (container.name(), container.netns_name());
         let create = format!("endpoint create {name} --network {network} --netns {netns}");
-        self.address_from(host, &create, "address")
+        self.query_address(host, &create, "address")
     }
 }

@@ -1,7 +1,7 @@
 //! Creates containers as network namespaces, and removes everything a lab created when it is
 //! dropped.
 //!
-//! Names have the form `hdl-PID-START-NUMBER-NAME`, with the pid and start time of the owning
+//! Names have the form `hdl-PID-START_SECONDS-NUMBER-NAME`, with the pid and start time of the owning
 //! process. A new lab can therefore remove the leftovers of a killed one without touching a running
 //! one.
 
@@ -61,11 +61,11 @@ impl Lab {
     /// # Errors
     /// [`Error::Netns`], for example if the lab has a container of this name.
     pub fn container(&self, name: &str) -> Result<Container, Error> {
-        self.container_in(name, name)
+        self.container_in_netns(name, name)
     }
 
     /// Creates a container whose namespace's name is the lab's prefix and `netns`.
-    pub(crate) fn container_in(&self, name: &str, netns: &str) -> Result<Container, Error> {
+    pub(crate) fn container_in_netns(&self, name: &str, netns: &str) -> Result<Container, Error> {
         let netns_name = format!("{}-{netns}", self.prefix);
         Ok(Container { name: name.to_owned(), netns: Netns::create(&netns_name)?, netns_name })
     }
@@ -110,7 +110,7 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        remove(&self.prefix, &self.directory);
+        remove_lab(&self.prefix, &self.directory);
     }
 }
 
@@ -227,7 +227,7 @@ impl Container {
     }
 
     /// The time until an echo request to `address` is answered.
-    pub(crate) fn reach(
+    pub(crate) fn time_to_reply(
         &self,
         address: IpAddr,
         within: Duration,
@@ -250,12 +250,12 @@ impl Container {
 pub fn remove_leftovers() {
     let names = [names_in(Path::new(netns::RUN_DIR)), names_in(&std::env::temp_dir())].concat();
     for prefix in BTreeSet::from_iter(names.iter().filter_map(|name| dead_lab_prefix(name))) {
-        remove(prefix, &std::env::temp_dir().join(prefix));
+        remove_lab(prefix, &std::env::temp_dir().join(prefix));
     }
 }
 
 /// Removes one lab's resources. Whatever cannot be removed is left for the next lab.
-fn remove(prefix: &str, directory: &Path) {
+fn remove_lab(prefix: &str, directory: &Path) {
     let processes =
         names_in(directory).into_iter().filter_map(|name| read_pid_file(directory, &name));
     // Comparing the start time avoids killing another process that has reused the pid.
@@ -327,8 +327,8 @@ mod tests {
         fs::create_dir(&directory).unwrap();
         let mut orphan = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let orphan_identity = Identity::of(orphan.id()).unwrap();
-        let record = directory.join(format!("{}.pid", orphan.id()));
-        fs::write(record, orphan_identity.start.to_string()).unwrap();
+        let pid_file = directory.join(format!("{}.pid", orphan.id()));
+        fs::write(pid_file, orphan_identity.start.to_string()).unwrap();
         // Kill the owning process only now, so that clean-ups by concurrent tests cannot have removed its resources earlier.
         child.kill().unwrap();
         child.wait().unwrap();

@@ -16,13 +16,13 @@ pub(super) const CORES: [usize; 2] = [0, 1];
 pub struct Keys {
     directory: PathBuf,
     /// The prefix of the key files' names.
-    name: String,
+    file_prefix: String,
 }
 
 impl Keys {
     /// Generates random keys for all pairs of `hosts` hosts.
     pub(super) fn generate(lab: &Lab, name: &str, hosts: usize) -> Result<Self, Error> {
-        let keys = Self { directory: lab.directory().to_owned(), name: name.to_owned() };
+        let keys = Self { directory: lab.directory().to_owned(), file_prefix: name.to_owned() };
         let pairs = (0..hosts).flat_map(|from| (0..hosts).map(move |to| [from, to]));
         for (_, path) in pairs.flat_map(|ends| keys.of(ends)) {
             write_random_key(&path).map_err(|source| Error::file("write", &path, source))?;
@@ -34,12 +34,12 @@ impl Keys {
     pub fn of(&self, [from, to]: [usize; 2]) -> impl Iterator<Item = (usize, PathBuf)> {
         (0..CORES.len()).map(move |worker| {
             let spi = 0x1000 + (from * 256 + to) * CORES.len() + worker;
-            (spi, self.directory.join(format!("{}{spi:x}.sa", self.name)))
+            (spi, self.directory.join(format!("{}{spi:x}.sa", self.file_prefix)))
         })
     }
 
     /// The `[[sa]]` tables of a host's configuration for one peer.
-    pub(super) fn tables(&self, [host, peer]: [usize; 2], name: &str) -> String {
+    pub(super) fn sa_tables(&self, [host, peer]: [usize; 2], name: &str) -> String {
         let mut text = String::new();
         for (direction, ends) in [("out", [host, peer]), ("in", [peer, host])] {
             for (spi, file) in self.of(ends) {

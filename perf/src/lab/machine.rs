@@ -48,7 +48,7 @@ const BOOT: &str = r#"
 
 /// Creates the image `web`, which serves HTTP on ports 80 and 81 and replies with its host name and the
 /// client's address.
-const IMAGE: &str = r#"
+const IMAGE_SCRIPT: &str = r#"
     set -e
     mkdir -p /tmp/image/{bin,www/cgi-bin} && cd /tmp/image
     cp /bin/busybox bin
@@ -132,7 +132,7 @@ impl Machine {
 
     /// Imports the test image `web` into Docker Engine, unless it is already present.
     pub fn import_image(&self) -> Result<(), Error> {
-        self.run(&format!("docker image inspect web || {{ {IMAGE} }}")).map(drop)
+        self.run(&format!("docker image inspect web || {{ {IMAGE_SCRIPT} }}")).map(drop)
     }
 
     /// Removes all containers, whose cgroups would outlive the host.

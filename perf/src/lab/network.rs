@@ -58,7 +58,7 @@ impl Network {
     pub(crate) fn tables(&self, containers: &[Container]) -> String {
         let members = (0..).zip(containers.iter().zip(self.kinds));
         let ports = members.map(|(member, (container, kind))| port(self, kind, member, container));
-        table(self.name, "bridge", &self.subnets()) + &ports.collect::<String>()
+        network_toml(self.name, "bridge", &self.subnets()) + &ports.collect::<String>()
     }
 
     fn host_ips(&self, host: u8) -> [IpAddr; 2] {
@@ -69,7 +69,7 @@ impl Network {
 
 impl Kind {
     /// The device type that heddle's Docker and CNI plug-ins give a container.
-    pub(crate) fn of_containers(is_encrypted: bool) -> Self {
+    pub(crate) fn plugin_default(is_encrypted: bool) -> Self {
         let mut network = client::objects::Network::default();
         network.encrypted = is_encrypted;
         let is_tap = network.endpoint_kind() == EndpointKind::Tap;
@@ -77,7 +77,7 @@ impl Kind {
     }
 
     /// The TOML keys that select this device type in a `[[port]]` table.
-    fn keys(self) -> &'static str {
+    fn toml_keys(self) -> &'static str {
         match self {
             Self::Tap => "kind = \"tap\"",
             Self::VethByPacketSockets => "kind = \"veth\"\nio = \"af_packet\"",
@@ -100,7 +100,7 @@ pub(crate) fn api(lab: &Lab, host: &Container) -> PathBuf {
 }
 
 /// The `[host]` table of a host's configuration. Workers are pinned to `cores`; if that is empty, heddle chooses.
-pub(crate) fn host_table(lab: &Lab, host: &Container, cores: &[usize]) -> String {
+pub(crate) fn host_toml(lab: &Lab, host: &Container, cores: &[usize]) -> String {
     let (name, directory, netns) = (host.name(), lab.directory().display(), host.own_netns());
     let api = api(lab, host).display().to_string();
     let mut text = format!(
@@ -114,7 +114,7 @@ pub(crate) fn host_table(lab: &Lab, host: &Container, cores: &[usize]) -> String
 }
 
 /// A `[[network]]` table. `subnets` is a TOML array.
-pub(crate) fn table(name: &str, driver: &str, subnets: &str) -> String {
+pub(crate) fn network_toml(name: &str, driver: &str, subnets: &str) -> String {
     format!("\n[[network]]\nname = \"{name}\"\ndriver = \"{driver}\"\nsubnets = {subnets}\n")
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn port(network: &Network, kind: Kind, member: u8, container: &Contai
          device = \"{DEVICE}\"\naddress = [\"{ipv4}\", \"{ipv6}\"]\n",
         network.name,
         container.name(),
-        kind.keys(),
+        kind.toml_keys(),
         container.netns_name()
     )
 }

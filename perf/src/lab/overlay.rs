@@ -58,7 +58,7 @@ pub struct Topology {
 #[derive(Debug)]
 struct TopologyHost {
     host: Container,
-    host_table: String,
+    host_toml: String,
     api: PathBuf,
     switch: Option<Switch>,
 }
@@ -96,7 +96,7 @@ impl Topology {
     /// Adds the peers' fingerprints to every host's configuration, and enables encryption.
     fn exchange_fingerprints(&mut self, heddle: &Path) -> Result<(), Error> {
         let fingerprint = |node: &TopologyHost| {
-            let report = query::topic(heddle, &node.api, "keys")?;
+            let report = query::show_json(heddle, &node.api, "keys")?;
             let fingerprint = report["fingerprint"].as_str().map(ToOwned::to_owned);
             fingerprint.ok_or_else(|| Error::Shown(report.to_string()))
         };
@@ -186,15 +186,15 @@ impl Topology {
     /// # Errors
     /// [`Error::Netns`], [`Error::Netlink`]; as [`Topology::replan`].
     pub fn relocate(&mut self, lab: &Lab, member: usize, host: usize) -> Result<(), Error> {
-        let old = &self.containers[member];
-        let name = old.name().to_owned();
+        let old_container = &self.containers[member];
+        let name = old_container.name().to_owned();
         // Set the device down: the old namespace exists as long as heddle holds its device, and would still answer packets.
-        old.with_device(DEVICE, |netlink, index| netlink.set_down(index))?;
-        Netns::remove(old.netns_name())?;
+        old_container.with_device(DEVICE, |netlink, index| netlink.set_down(index))?;
+        Netns::remove(old_container.netns_name())?;
         // Give the new namespace a different name, because all lab hosts see the same namespaces. Otherwise the previous host could create
         // its device there before it reloads, and the new host would have to wait.
         let netns = format!("{name}-on-{}", self.plan.host_name(host));
-        self.containers[member] = lab.container_in(&name, &netns)?;
+        self.containers[member] = lab.container_in_netns(&name, &netns)?;
         let mut plan = self.plan.clone();
         plan.places[member] = host;
         self.replan(plan)
@@ -228,8 +228,8 @@ impl TopologyHost {
         let host = lab.container(&plan.host_name(number))?;
         let has_static_keys = plan.encryption == Some(Encryption::Given);
         let cores: &[usize] = if has_static_keys { &keys::CORES } else { &[] };
-        let (host_table, api) = (network::host_table(lab, &host, cores), network::api(lab, &host));
-        Ok(Self { host, host_table, api, switch: None })
+        let (host_toml, api) = (network::host_toml(lab, &host, cores), network::api(lab, &host));
+        Ok(Self { host, host_toml, api, switch: None })
     }
 }
 

@@ -18,7 +18,7 @@ pub struct PluginProxy {
 
 #[derive(Debug, Default)]
 struct State {
-    completed: Vec<Call>,
+    completed_calls: Vec<Call>,
     pending_kill: Option<PendingKill>,
 }
 
@@ -44,9 +44,9 @@ pub enum KillPoint {
 
 #[derive(Debug)]
 struct PendingKill {
-    engine: Pid,
+    engine_pid: Pid,
     /// The number of calls that complete before the kill.
-    calls: usize,
+    calls_left: usize,
     point: KillPoint,
 }
 
@@ -71,9 +71,9 @@ impl PluginProxy {
         Ok(proxy)
     }
 
-    /// Kills the engine during a call, once `calls` others have completed. Read-only calls do not count.
-    pub fn schedule_kill(&self, engine: Pid, calls: usize, point: KillPoint) {
-        lock(&self.state).pending_kill = Some(PendingKill { engine, calls, point });
+    /// Kills the engine during a call, once `calls_left` others have completed. Read-only calls do not count.
+    pub fn schedule_kill(&self, engine_pid: Pid, calls_left: usize, point: KillPoint) {
+        lock(&self.state).pending_kill = Some(PendingKill { engine_pid, calls_left, point });
     }
 
     /// Cancels a scheduled kill. Returns false if it has already happened.
@@ -83,7 +83,7 @@ impl PluginProxy {
 
     /// Returns the calls that have completed since this was last called.
     pub fn take_completed(&self) -> Vec<Call> {
-        mem::take(&mut lock(&self.state).completed)
+        mem::take(&mut lock(&self.state).completed_calls)
     }
 }
 
@@ -95,13 +95,13 @@ impl Drop for PluginProxy {
 
 impl State {
     /// Counts a call. Returns the process and the kill point if the kill is due in this call.
-    fn kill_for(&mut self, method: &str) -> Option<(Pid, KillPoint)> {
+    fn take_due_kill(&mut self, method: &str) -> Option<(Pid, KillPoint)> {
         let pending_kill = self.pending_kill.as_mut().filter(|_| method != READ_ONLY_METHOD)?;
-        if let Some(remaining) = pending_kill.calls.checked_sub(1) {
-            pending_kill.calls = remaining;
+        if let Some(remaining) = pending_kill.calls_left.checked_sub(1) {
+            pending_kill.calls_left = remaining;
             return None;
         }
-        self.pending_kill.take().map(|pending_kill| (pending_kill.engine, pending_kill.point))
+        self.pending_kill.take().map(|pending_kill| (pending_kill.engine_pid, pending_kill.point))
     }
 }
 
@@ -115,7 +115,7 @@ fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -
         let request = read_message(&mut engine)?;
         let head = String::from_utf8_lossy(&request);
         let method = head.split([' ', '/']).nth(2).unwrap_or_default().to_owned();
-        let due_kill = lock(state).kill_for(&method);
+        let due_kill = lock(state).take_due_kill(&method);
         let is_due = |moment| due_kill.filter(|(_, point)| *point == moment);
         if let Some((engine, _)) = is_due(KillPoint::Before) {
             return kill(engine);
@@ -131,7 +131,7 @@ fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -
         }
         let duration = started.elapsed();
         engine.write_all(&response)?;
-        lock(state).completed.push(Call { duration, method });
+        lock(state).completed_calls.push(Call { duration, method });
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) fn run(heddle: &Path, api: &Path, arguments: &str) -> Result<String, 
 }
 
 /// Runs `heddle show TOPIC --json` and parses its output.
-pub(crate) fn topic(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Error> {
+pub(crate) fn show_json(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Error> {
     let text = run(heddle, api, &format!("show {topic} --json"))?;
     serde_json::from_str(&text).map_err(|_| Error::Shown(text))
 }

@@ -32,18 +32,18 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
     let checks = Checks::new(lab);
     let host = lab.container("host")?;
     let [web, db, on_bridge] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
-    let (web, db, on_bridge) = (web?, db?, on_bridge?);
-    let configuration = network::host_table(lab, &host, &[]) + &WEB.tables(&web) + &DB.tables(&db);
+    let (web, db, baseline_pair) = (web?, db?, on_bridge?);
+    let configuration = network::host_toml(lab, &host, &[]) + &WEB.tables(&web) + &DB.tables(&db);
     let switch = Switch::start(lab, &host, heddle, &configuration)?;
     lab.wait_until_running(DEVICE, web.iter().chain(&db))?;
     let addresses = [0, 1].map(|member| WEB.addresses(member));
-    bridge::connect(lab, "bridge", MTU, &Member::all(&on_bridge, DEVICE, &addresses))?;
-    let mut scenario = BridgeScenario { checks, switch, web, db, on_bridge };
+    bridge::connect(lab, "bridge", MTU, &Member::all(&baseline_pair, DEVICE, &addresses))?;
+    let mut scenario = BridgeScenario { checks, switch, web, db, baseline_pair };
     let steps = [
-        BridgeScenario::neighbours,
+        BridgeScenario::check_pings,
         BridgeScenario::tcp_integrity,
-        BridgeScenario::performance,
-        BridgeScenario::isolation,
+        BridgeScenario::compare_speed,
+        BridgeScenario::check_isolation,
     ];
     for step in steps {
         let rows = step(&scenario);
@@ -51,8 +51,8 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
         scenario.switch.check()?;
         scenario.checks.record(rows?, [&mut scenario.switch])?;
     }
-    let BridgeScenario { checks, switch, web, db, on_bridge } = scenario;
-    let running = RunningScenario::new(web.iter().chain(&db).chain(&on_bridge), vec![switch]);
+    let BridgeScenario { checks, switch, web, db, baseline_pair } = scenario;
+    let running = RunningScenario::new(web.iter().chain(&db).chain(&baseline_pair), vec![switch]);
     Ok((checks.finish("bridge", BRIDGE), running))
 }
 
@@ -61,12 +61,12 @@ struct BridgeScenario {
     switch: Switch,
     web: [Container; 2],
     db: [Container; 2],
-    on_bridge: [Container; 2],
+    baseline_pair: [Container; 2],
 }
 
 impl BridgeScenario {
     /// Pings a neighbour in each network and the gateway, which also exercises ARP and ND.
-    fn neighbours(&self) -> Result<Vec<Row>, Error> {
+    fn check_pings(&self) -> Result<Vec<Row>, Error> {
         let mut rows = Vec::new();
         for (family, name) in FAMILY_NAMES.iter().enumerate() {
             let [web, on_bridge] = self.sides(family);
@@ -81,12 +81,12 @@ impl BridgeScenario {
                 rows.push(self.checks.ping(check, 56, &pair, baseline)?);
             }
         }
-        rows.push(self.arp()?);
+        rows.push(self.check_arp()?);
         Ok(rows)
     }
 
     /// Checks that ARP resolved the neighbour's address to its device's MAC address.
-    fn arp(&self) -> Result<Row, Error> {
+    fn check_arp(&self) -> Result<Row, Error> {
         let [client, server] = &self.web;
         let device = server.netlink(|netlink| netlink.link(DEVICE))?;
         let device_mac = device.map_or(String::new(), |link| link.mac.to_string());
@@ -105,7 +105,7 @@ impl BridgeScenario {
     }
 
     /// Compares latency, connection rate and throughput with the bridge.
-    fn performance(&self) -> Result<Vec<Row>, Error> {
+    fn compare_speed(&self) -> Result<Vec<Row>, Error> {
         let (checks, mut sides) = (&self.checks, self.sides(0));
         let connection_rate = |pair: &mut Pair<'_>| {
             Ok(Sample::of(tcp::connections(pair, ROUND_TRIP_TIME, &checks.cancel)?.per_second()))
@@ -123,18 +123,18 @@ impl BridgeScenario {
     }
 
     /// Checks that no traffic passes between the two networks.
-    fn isolation(&self) -> Result<Vec<Row>, Error> {
-        let connects = |client: &Container, server: &Container, address| {
+    fn check_isolation(&self) -> Result<Vec<Row>, Error> {
+        let can_connect = |client: &Container, server: &Container, address| {
             let pair = Pair { client: client.netns(), server: server.netns(), address };
             let replies = ping::ping(pair.client, address, 1, 56, &self.checks.cancel)?.received;
             Ok::<_, traffic::Error>(tcp::reaches(&pair, ISOLATION_TIME)? || replies > 0)
         };
         let check = |(family, name): (usize, _)| {
             let check = format!("web and db are isolated, {name}");
-            self.checks.begin(&check);
+            self.checks.show_progress(&check);
             let (web, db) = (&self.web[0], &self.db[0]);
-            let outbound = connects(web, db, DB.member_ips(0)[family]);
-            let inbound = || connects(db, web, WEB.member_ips(0)[family]);
+            let outbound = can_connect(web, db, DB.member_ips(0)[family]);
+            let inbound = || can_connect(db, web, WEB.member_ips(0)[family]);
             match outbound.and_then(|leaks| Ok(leaks | inbound()?)) {
                 Ok(false) => Ok(Row::plain(check, true, "no TCP connection, no ping reply")),
                 Ok(true) => Ok(Row::plain(check, false, "a packet got through")),
@@ -146,7 +146,7 @@ impl BridgeScenario {
 
     /// The client and server pairs through heddle and through the bridge.
     fn sides(&self, family: usize) -> [Pair<'_>; 2] {
-        [&self.web, &self.on_bridge].map(|containers| pair(containers, family))
+        [&self.web, &self.baseline_pair].map(|containers| pair(containers, family))
     }
 }
 

@@ -44,7 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
-    checks.begin("building five hosts");
+    checks.show_progress("building five hosts");
     let hosts = lab.containers("host", HOSTS)?;
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
     let fabric = Fabric::join(lab, "", underlay, &Vec::from_iter(&hosts))?;
@@ -92,7 +92,7 @@ impl Scenario<'_> {
         check: &str,
         work: impl FnOnce(&mut Self) -> Result<(bool, String), Error>,
     ) -> Result<(), Error> {
-        self.checks.begin(check);
+        self.checks.show_progress(check);
         let row = match work(self) {
             Ok((passed, note)) => Row::plain(check, passed, note),
             Err(error) => failed_row(check.to_owned(), error)?,
@@ -103,14 +103,14 @@ impl Scenario<'_> {
     fn form_cluster(&mut self) -> Result<(), Error> {
         self.check("five hosts join with a token, three as managers", |scenario| {
             scenario.cluster.form(Underlay::default().address(0), MANAGERS, 1)?;
-            let mut elapsed = 0;
+            let mut elapsed_ms = 0;
             for host in 0..HOSTS {
-                elapsed += scenario.wait("five members and three voters", || {
+                elapsed_ms += scenario.wait("five members and three voters", || {
                     let voters = scenario.count_members(host, is_voter)?;
                     Ok((scenario.count_members(host, |_| true)?, voters) == (HOSTS, MANAGERS))
                 })?;
             }
-            Ok((true, format!("membership converged after {elapsed} ms")))
+            Ok((true, format!("membership converged after {elapsed_ms} ms")))
         })
     }
 
@@ -130,7 +130,7 @@ impl Scenario<'_> {
     /// The milliseconds until one container gets an echo reply from another.
     fn reach(&self, from: usize, to: usize) -> Result<u128, Error> {
         let (container, cancel) = (&self.containers[from], self.lab.cancel());
-        Ok(container.reach(self.addresses[to], STEP_TIMEOUT, cancel)?.as_millis())
+        Ok(container.time_to_reply(self.addresses[to], STEP_TIMEOUT, cancel)?.as_millis())
     }
 
     fn check_networks(&mut self) -> Result<(), Error> {
@@ -170,9 +170,9 @@ impl Scenario<'_> {
     }
 
     /// Starts a client of the service on each of `hosts`.
-    fn clients(&self, hosts: &[usize]) -> Result<Vec<Clients>, Error> {
+    fn start_clients(&self, hosts: &[usize]) -> Result<Vec<Clients>, Error> {
         let vip =
-            self.cluster.address_from(hosts[0], &format!("service inspect {SERVICE}"), "vip")?;
+            self.cluster.query_address(hosts[0], &format!("service inspect {SERVICE}"), "vip")?;
         let client = |&host: &usize| {
             let (netns, address) = (self.containers[host].netns(), self.addresses[host]);
             Ok(Clients::paced(netns, address, (vip, SERVICE_PORT).into(), (1, REQUEST_INTERVAL))?)
@@ -194,11 +194,11 @@ impl Scenario<'_> {
             scenario.cluster.run(1, &create)?;
             let inspect = format!("service inspect {SERVICE}");
             scenario.wait("the service", || Ok(scenario.cluster.run(0, &inspect).is_ok()))?;
-            let clients = scenario.clients(&[0, 1, 2, 3, 4])?;
+            let clients = scenario.start_clients(&[0, 1, 2, 3, 4])?;
             let elapsed = scenario.wait("responses of all backends to every client", || {
                 Ok(clients.iter().all(|client| client.outcome().served.len() == HOSTS))
             })?;
-            scenario.live_clients = scenario.clients(&SURVIVING_HOSTS)?;
+            scenario.live_clients = scenario.start_clients(&SURVIVING_HOSTS)?;
             Ok((true, format!("every client is served by all backends after {elapsed} ms")))
         })
     }

@@ -27,7 +27,7 @@ const ROUND_TRIP_TIME: Duration = Duration::from_millis(100);
 const DATAGRAMS: u16 = 67;
 
 /// The length of the IP and ICMP headers of an echo request, for IPv4 and IPv6.
-const ECHO_HEADERS: [u32; 2] = [20 + 8, 40 + 8];
+const ECHO_HEADER_LEN: [u32; 2] = [20 + 8, 40 + 8];
 
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -39,11 +39,11 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let (mut checks, mut running) = (Checks::new(lab), RunningScenario::new([], Vec::new()));
     let start = |checks: &Checks, family: Family, role: &str, hosts: [HostKind; 2]| {
         let name = format!("{}-{role}", family_name(family));
-        checks.begin(&format!("building {name}"));
+        checks.show_progress(&format!("building {name}"));
         // Over a veth with offloads, the kernel leaves inner checksums unfinished without marking the packets.
         // Mixed hosts therefore always get an underlay without offloads.
-        let plain = options.plain_underlay && hosts[0] == hosts[1];
-        let underlay = Underlay { family, plain, ..Underlay::default() };
+        let has_offloads = options.plain_underlay && hosts[0] == hosts[1];
+        let underlay = Underlay { family, plain: has_offloads, ..Underlay::default() };
         let plan = Plan::pair(&format!("{name}-"), underlay, hosts);
         Topology::start(lab, &options.heddle, Plan { kind: Kind::VethByPacketSockets, ..plan })
     };
@@ -59,7 +59,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
         let topology = start(&checks, family, "mixed", [HostKind::Heddle, HostKind::Kernel])?;
         let label = format!("with kernel VXLAN over {}", family_name(family));
         let mut overlay = OverlayScenario { checks: &mut checks, label, topology };
-        overlay.interoperate()?;
+        overlay.check_interop()?;
         running = running.merge(overlay.topology.standing());
     }
     Ok((checks.finish("overlay", BASELINE), running))
@@ -75,31 +75,31 @@ struct OverlayScenario<'a> {
 impl OverlayScenario<'_> {
     /// Checks two heddle hosts, and compares them with two kernel VXLAN hosts.
     fn compare(&mut self, options: &Options, kernel: &Topology) -> Result<(), Error> {
-        self.record([self.underlay_mode(options)?, self.container_mtu()?])?;
+        self.record([self.check_io_mode(options)?, self.check_mtu()?])?;
         self.record([self.neighbour_suppression()?])?;
         for family in Family::BOTH {
             let check = format!("{}: ping {}", self.label, family_name(family));
-            let [heddle, baseline] = self.sides(kernel, family);
+            let [heddle, baseline] = self.both_pairs(kernel, family);
             self.record([self.checks.ping(check, 56, &heddle, Some(&baseline))?])?;
         }
         self.full_size_pings(Some(kernel))?;
         self.tcp_integrity(&[1, 8])?;
-        self.record([self.multicast(Family::V4)?, self.multicast(Family::V6)?])?;
+        self.record([self.check_multicast(Family::V4)?, self.check_multicast(Family::V6)?])?;
         let check = format!("{}: UDP round trip, p50", self.label);
-        let sides = self.sides(kernel, Family::V4);
+        let sides = self.both_pairs(kernel, Family::V4);
         self.record([self.checks.round_trips(&check, REPEATS, ROUND_TRIP_TIME, sides)?])?;
         // An IPv6 underlay adds only 20 bytes of headers and a mandatory checksum, so one inner family is
         // enough.
-        let families = if kernel.plan().underlay.family == Family::V4 { 2 } else { 1 };
-        Family::BOTH.into_iter().take(families).try_for_each(|family| {
+        let family_count = if kernel.plan().underlay.family == Family::V4 { 2 } else { 1 };
+        Family::BOTH.into_iter().take(family_count).try_for_each(|family| {
             let label = format!("{}: TCP {}", self.label, family_name(family));
-            let sides = self.sides(kernel, family);
+            let sides = self.both_pairs(kernel, family);
             self.record(self.checks.throughput(&label, REPEATS, THROUGHPUT_TIME, sides)?)
         })
     }
 
     /// Checks interoperation between a heddle host and a kernel VXLAN host.
-    fn interoperate(&mut self) -> Result<(), Error> {
+    fn check_interop(&mut self) -> Result<(), Error> {
         // Wait for connectivity first: the kernel activates IPv6 addresses asynchronously, and retries a lost solicitation only after 1 s.
         for family in Family::BOTH {
             let Pair { client, address, .. } = self.topology.pair(0, 1, family);
@@ -109,9 +109,9 @@ impl OverlayScenario<'_> {
         self.tcp_integrity(&[3])
     }
 
-    fn underlay_mode(&self, options: &Options) -> Result<Row, Error> {
+    fn check_io_mode(&self, options: &Options) -> Result<Row, Error> {
         let mode = |host| {
-            let ports = query::topic(&options.heddle, self.topology.api(host), "ports");
+            let ports = query::show_json(&options.heddle, self.topology.api(host), "ports");
             ports.map(|ports| query::mode(&ports, "kind", "underlay"))
         };
         let modes = [mode(0)?, mode(1)?];
@@ -123,7 +123,7 @@ impl OverlayScenario<'_> {
     }
 
     /// Checks that the containers' MTU is the underlay's minus the encapsulation overhead.
-    fn container_mtu(&self) -> Result<Row, Error> {
+    fn check_mtu(&self) -> Result<Row, Error> {
         let expected = self.topology.plan().underlay.inner_mtu();
         let link = |member| self.topology.container(member).link(DEVICE);
         let mtus = [link(0)?.mtu, link(1)?.mtu];
@@ -155,7 +155,7 @@ impl OverlayScenario<'_> {
     /// Pings with packets of exactly the MTU, in both directions.
     fn full_size_pings(&mut self, kernel: Option<&Topology>) -> Result<(), Error> {
         let mtu = self.topology.plan().underlay.inner_mtu();
-        for (family, headers) in Family::BOTH.into_iter().zip(ECHO_HEADERS) {
+        for (family, headers) in Family::BOTH.into_iter().zip(ECHO_HEADER_LEN) {
             let (name, bytes) = (family_name(family), usize::try_from(mtu - headers).unwrap_or(0));
             for (from, to, direction) in [(0, 1, "forward"), (1, 0, "reverse")] {
                 let check = format!("{}: ping {name} of {mtu} bytes, {direction}", self.label);
@@ -180,9 +180,9 @@ impl OverlayScenario<'_> {
     }
 
     /// Checks that multicast reaches the other host.
-    fn multicast(&self, family: Family) -> Result<Row, Error> {
+    fn check_multicast(&self, family: Family) -> Result<Row, Error> {
         let check = format!("{}: multicast {}", self.label, family_name(family));
-        self.checks.begin(&check);
+        self.checks.show_progress(&check);
         let group_member = |member| {
             let container = self.topology.container(member);
             let address = self.topology.plan().addresses(member)[usize::from(family == Family::V6)];
@@ -199,7 +199,7 @@ impl OverlayScenario<'_> {
     }
 
     /// The client and server pairs through heddle and through the kernel.
-    fn sides<'a>(&'a self, kernel: &'a Topology, family: Family) -> [Pair<'a>; 2] {
+    fn both_pairs<'a>(&'a self, kernel: &'a Topology, family: Family) -> [Pair<'a>; 2] {
         [&self.topology, kernel].map(|topology| topology.pair(0, 1, family))
     }
 

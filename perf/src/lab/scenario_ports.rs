@@ -50,12 +50,12 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
     let tables: String =
         networks.iter().map(|(network, members)| network.tables(*members)).collect();
     let mut switch =
-        Switch::start(lab, &host, heddle, &(network::host_table(lab, &host, &[]) + &tables))?;
+        Switch::start(lab, &host, heddle, &(network::host_toml(lab, &host, &[]) + &tables))?;
     lab.wait_until_running(DEVICE, containers.iter().flatten())?;
     let addresses: Vec<_> = (0..8).map(|member| BRIDGE.addresses(member)).collect();
     let members = Member::all(containers.iter().flatten(), BRIDGE_DEVICE, &addresses);
     bridge::connect(lab, "bridge", MTU, &members)?;
-    let ports = query::topic(heddle, &network::api(lab, &host), "ports")?;
+    let ports = query::show_json(heddle, &network::api(lab, &host), "ports")?;
     let modes = networks.iter().map(|(network, members)| check_modes(&ports, network, members));
     checks.record(modes, [&mut switch])?;
     for ((network, containers), index) in networks.iter().zip(0..) {
@@ -80,16 +80,16 @@ fn check_tcp(
     index: u8,
 ) -> Result<Vec<Row>, Error> {
     let [client, server] = containers.each_ref().map(Container::netns);
-    let sides = |family: usize| {
+    let both_pairs = |family: usize| {
         let addresses = [network.member_ips(1), BRIDGE.member_ips(2 * index + 1)];
         addresses.map(|addresses| Pair { client, server, address: addresses[family] })
     };
     let check = format!("{}: TCP v4 data intact, both directions", network.name);
-    let mut rows = vec![checks.tcp_integrity(check, 3, &sides(0)[0])?];
-    let families = if network.name == DUAL_STACK_NETWORK { 2 } else { 1 };
-    for (family, name) in FAMILY_NAMES.iter().enumerate().take(families) {
+    let mut rows = vec![checks.tcp_integrity(check, 3, &both_pairs(0)[0])?];
+    let family_count = if network.name == DUAL_STACK_NETWORK { 2 } else { 1 };
+    for (family, name) in FAMILY_NAMES.iter().enumerate().take(family_count) {
         let label = format!("{}: TCP {name}", network.name);
-        rows.extend(checks.throughput(&label, REPEATS, THROUGHPUT_TIME, sides(family))?);
+        rows.extend(checks.throughput(&label, REPEATS, THROUGHPUT_TIME, both_pairs(family))?);
     }
     Ok(rows)
 }

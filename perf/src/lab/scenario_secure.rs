@@ -38,17 +38,17 @@ const SEQUENCE_OFFSET: usize = 14 + 20 + 8 + 4;
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
-    checks.begin("building two hosts");
+    checks.show_progress("building two hosts");
     let underlay = Underlay { tapped: true, plain: options.plain_underlay, ..Underlay::default() };
     let mut plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
     (plan.encryption, plan.has_open) = (Some(Encryption::Agreed), true);
     let topology = Topology::start(lab, &options.heddle, plan)?;
     let mut secure = SecureScenario { options, topology, checks };
-    secure.keys()?;
-    secure.traffic()?;
-    secure.attack()?;
-    let sides = secure.sides(Family::V4);
-    secure.record(secure.checks.throughput("TCP v4", REPEATS, THROUGHPUT_TIME, sides)?)?;
+    secure.check_keys()?;
+    secure.check_traffic()?;
+    secure.check_attacks()?;
+    let pairs = secure.both_pairs(Family::V4);
+    secure.record(secure.checks.throughput("TCP v4", REPEATS, THROUGHPUT_TIME, pairs)?)?;
     Ok((secure.checks.finish("secure", BASELINE), secure.topology.standing()))
 }
 
@@ -64,11 +64,11 @@ impl SecureScenario<'_> {
     }
 
     fn show(&self, host: usize, topic: &str) -> Result<Value, Error> {
-        query::topic(&self.options.heddle, self.topology.api(host), topic)
+        query::show_json(&self.options.heddle, self.topology.api(host), topic)
     }
 
     /// Checks that the hosts negotiate keys automatically.
-    fn keys(&mut self) -> Result<(), Error> {
+    fn check_keys(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         let cipher = loop {
             // Require keys on both hosts, because one host may have its outbound SA before the other can reply.
@@ -90,9 +90,9 @@ impl SecureScenario<'_> {
     }
 
     /// Checks that ping and TCP work through the encrypted network.
-    fn traffic(&mut self) -> Result<(), Error> {
+    fn check_traffic(&mut self) -> Result<(), Error> {
         for (family, name) in Family::BOTH.into_iter().zip(FAMILY_NAMES) {
-            let [encrypted, clear] = self.sides(family);
+            let [encrypted, clear] = self.both_pairs(family);
             let ping = self.checks.ping(format!("ping {name}"), 56, &encrypted, Some(&clear))?;
             let check = format!("TCP {name}, 8 streams, data intact, both directions");
             self.record([ping, self.checks.tcp_integrity(check, 8, &encrypted)?])?;
@@ -100,18 +100,18 @@ impl SecureScenario<'_> {
         Ok(())
     }
 
-    fn sides(&self, family: Family) -> [super::traffic::Pair<'_>; 2] {
+    fn both_pairs(&self, family: Family) -> [super::traffic::Pair<'_>; 2] {
         [self.topology.pair(0, 1, family), self.topology.open_pair(0, 1, family)]
     }
 
     /// Checks that an on-path attacker can neither read, replay nor forge traffic.
-    fn attack(&mut self) -> Result<(), Error> {
+    fn check_attacks(&mut self) -> Result<(), Error> {
         let no_bridge =
             || Error::Unavailable("the underlay has no bridge to capture on".to_owned());
         let bridge = self.topology.wire().middle().ok_or_else(no_bridge)?;
         let (encrypted, clear) = (self.capture(bridge, 0)?, self.capture(bridge, 1)?);
         let injector = Injector::open(bridge.netns(), BRIDGE)?;
-        let [encrypted_ip, clear_ip] = self.sides(Family::V4).map(|pair| pair.address);
+        let [encrypted_ip, clear_ip] = self.both_pairs(Family::V4).map(|pair| pair.address);
         let count_visible = |frames: &[Vec<u8>], address| {
             frames.iter().filter(|frame| contains_mac_of(frame, address)).count()
         };
@@ -156,7 +156,7 @@ impl SecureScenario<'_> {
     /// Captures the underlay frames to the second host during pings in one network.
     fn capture(&self, bridge: &Container, network: usize) -> Result<Vec<Vec<u8>>, Error> {
         let listener = Listener::open(bridge.netns())?;
-        let pair = &self.sides(Family::V4)[network];
+        let pair = &self.both_pairs(Family::V4)[network];
         let row = self.checks.ping(String::new(), 56, pair, None)?;
         let mut frames = listener.frames()?;
         let receiver = self.topology.plan().host_address(1);

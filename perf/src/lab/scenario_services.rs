@@ -42,7 +42,7 @@ const CHANGE_DELAY: Duration = Duration::from_millis(100);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const REPEATS: usize = 5;
-const RATE_TIME: Duration = Duration::from_millis(250);
+const RATE_TEST_TIME: Duration = Duration::from_millis(250);
 
 /// Builds the scenario and runs its checks.
 ///
@@ -50,13 +50,13 @@ const RATE_TIME: Duration = Duration::from_millis(250);
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab);
-    checks.begin("building three hosts");
+    checks.show_progress("building three hosts");
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
     let hosts = [2, 2, 1].into_iter();
     let plan =
         hosts.fold(Plan::new("", underlay), |plan, count| plan.host(HostKind::Heddle, count));
     let mut plan = plan.host(HostKind::Kernel, 0);
-    plan.settings.more = service(&plan, |_| "active");
+    plan.settings.more = service_toml(&plan, |_| "active");
     let topology = Topology::start(lab, &options.heddle, plan)?;
     let server = |member: &usize| {
         Server::start(topology.container(*member).netns(), SERVICE_PORT, &name(*member)).map(Some)
@@ -64,7 +64,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let servers = BACKENDS.iter().map(server).collect::<Result<_, _>>()?;
     let mut services = ServicesScenario { topology, checks, servers, states: ["active"; 4] };
     services.check_reachability()?;
-    services.curl()?;
+    services.check_curl()?;
     services.request_rate()?;
     services.drain()?;
     services.kill_backend_and_host()?;
@@ -76,7 +76,7 @@ fn name(member: usize) -> String {
 }
 
 /// The `[[service]]` table, which is the same on every host.
-fn service(plan: &Plan, state: impl Fn(usize) -> &'static str) -> String {
+fn service_toml(plan: &Plan, state: impl Fn(usize) -> &'static str) -> String {
     let mut backends = String::new();
     for (index, &member) in BACKENDS.iter().enumerate() {
         for address in plan.addresses(member) {
@@ -121,9 +121,9 @@ impl ServicesScenario {
     }
 
     /// Checks that all backends serve the clients and see their source address.
-    fn reach(&mut self, check: String, clients: &Clients) -> Result<(), Error> {
+    fn check_backends(&mut self, check: String, clients: &Clients) -> Result<(), Error> {
         let check = check + ", source address preserved";
-        self.checks.begin(&check);
+        self.checks.show_progress(&check);
         let started = Instant::now();
         let mut outcome = clients.outcome();
         while outcome.sent() < MIN_REQUESTS
@@ -143,18 +143,18 @@ impl ServicesScenario {
     fn check_reachability(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILY_NAMES.iter().enumerate() {
             let clients = self.internal_clients(family, vip(family))?;
-            self.reach(format!("a container reaches all backends over {name}"), &clients)?;
+            self.check_backends(format!("a container reaches all backends over {name}"), &clients)?;
         }
         for host in HOSTS {
             let clients = self.external_clients(host)?;
             let check = format!("an external client reaches all backends via host {}", host + 1);
-            self.reach(check, &clients)?;
+            self.check_backends(check, &clients)?;
         }
         Ok(())
     }
 
     /// Requests the published port with curl, if that is installed.
-    fn curl(&mut self) -> Result<(), Error> {
+    fn check_curl(&mut self) -> Result<(), Error> {
         let plan = self.topology.plan();
         let url = format!("http://{}:{PUBLISHED_PORT}/", plan.host_address(HOSTS[0]));
         let source = plan.host_address(OUTSIDE_HOST).to_string();
@@ -176,7 +176,7 @@ impl ServicesScenario {
         let measure = |server: &mut SocketAddr| {
             let clients = self.internal_clients(0, *server)?;
             let started = Instant::now();
-            thread::sleep(RATE_TIME);
+            thread::sleep(RATE_TEST_TIME);
             let served = clients.outcome().served.values().sum::<u64>();
             Ok(Sample::of(served as f64 / started.elapsed().as_secs_f64()))
         };
@@ -188,7 +188,7 @@ impl ServicesScenario {
     fn set_state(&mut self, backend: usize, state: &'static str) -> Result<(), Error> {
         self.states[backend] = state;
         let mut plan = self.topology.plan().clone();
-        plan.settings.more = service(&plan, |backend| self.states[backend]);
+        plan.settings.more = service_toml(&plan, |backend| self.states[backend]);
         self.topology.replan(plan)
     }
 
@@ -205,11 +205,11 @@ impl ServicesScenario {
     /// one that did.
     fn wait_until_stable(&self, clients: &[Clients], backend: usize) -> Result<Duration, Error> {
         let name = name(BACKENDS[backend]);
-        let events = || {
-            let totals = sum(clients);
+        let event_count = || {
+            let totals = total_outcome(clients);
             totals.failed + totals.served.get(&name).unwrap_or(&0)
         };
-        self.checks.wait_until_stable(Instant::now(), RECOVERY_TIMEOUT, events(), events)
+        self.checks.wait_until_stable(Instant::now(), RECOVERY_TIMEOUT, event_count(), event_count)
     }
 
     /// Applies a change under load, and checks that `backend` is taken out with at most `max_failed` failed
@@ -221,16 +221,16 @@ impl ServicesScenario {
         max_failed: u64,
         change: impl FnOnce(&mut Self) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        self.checks.begin(check);
+        self.checks.show_progress(check);
         let clients = match self.start_load() {
             Ok(clients) => clients,
             Err(error) => return self.record(failed_row(check.to_owned(), error)?),
         };
         thread::sleep(CHANGE_DELAY);
-        let before = sum(&clients);
+        let outcome_before = total_outcome(&clients);
         change(self)?;
         let elapsed = self.wait_until_stable(&clients, backend)?;
-        let outcome = sum(&clients).since(&before);
+        let outcome = total_outcome(&clients).since(&outcome_before);
         let passed = outcome.failed <= max_failed && elapsed < RECOVERY_TIMEOUT - STABLE_PERIOD;
         let (sent, failed, elapsed) = (outcome.sent(), outcome.failed, elapsed.as_millis());
         let note = format!("{failed} of {sent} requests failed; settled after {elapsed} ms");
@@ -267,7 +267,7 @@ fn vip(family: usize) -> SocketAddr {
     SocketAddr::new([VIPS.0.into(), VIPS.1.into()][family], SERVICE_PORT)
 }
 
-fn sum(clients: &[Clients]) -> Outcome {
+fn total_outcome(clients: &[Clients]) -> Outcome {
     let mut sum = Outcome::default();
     for outcome in clients.iter().map(Clients::outcome) {
         sum.failed += outcome.failed;

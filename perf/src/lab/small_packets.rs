@@ -16,7 +16,7 @@ use crate::spread::Spread;
 /// The duration of one run with small packets, their size in bytes, and the frames per burst.
 const SMALL_PACKET_TIME: Duration = Duration::from_millis(350);
 const FRAME_SIZE: u16 = 64;
-const BURST: u64 = 64;
+const BURST_FRAMES: u64 = 64;
 
 /// Compares heddle's packet rate with a bare forwarder's, from AF_XDP to AF_XDP on identically configured veths.
 /// Returns heddle and its containers, still running.
@@ -26,7 +26,7 @@ pub(super) fn compare(
     checks: &mut Checks,
 ) -> Result<RunningScenario, Error> {
     const CHECK: &str = "64 B packets, af_xdp to af_xdp, vs. a bare forwarder";
-    checks.begin(CHECK);
+    checks.show_progress(CHECK);
     let [tester, core] = measure::default_cores()?;
     let heddle_testbed = Testbed::new(lab, heddle, "fast", core)?;
     let bare_testbed = Testbed::new(lab, heddle, "bare", core)?;
@@ -63,7 +63,7 @@ impl<'a> ForwarderUnderTest<'a> {
     /// Sends at the maximum rate.
     fn run(&mut self, lab: &Lab) -> Result<Sample, Error> {
         self.connection.rest(false)?;
-        let mut trials = self.tester.trials(self.connection.worker(), BURST, lab.cancel());
+        let mut trials = self.tester.trials(self.connection.worker(), BURST_FRAMES, lab.cancel());
         let run = self.runs.push_mut(trials.run(None, SMALL_PACKET_TIME));
         self.connection.rest(true)?;
         lab.cancel().check()?;

@@ -52,7 +52,7 @@ impl Switch {
         let file = |kind: &str| lab.directory().join(format!("{}.{kind}", host.name()));
         let (config, log, socket) = (file("toml"), file("log"), file("notify"));
         super::write_file(&config, configuration)?;
-        let notify = listen(&socket).map_err(|e| Error::file("listen at", &socket, e))?;
+        let notify = bind_notify(&socket).map_err(|e| Error::file("listen at", &socket, e))?;
         let output = File::options().create(true).append(true).open(&log);
         let output = output.map_err(|e| Error::file("open", &log, e))?;
         let mut command = Command::new(heddle);
@@ -82,7 +82,7 @@ impl Switch {
     pub fn follow(&mut self, lab: &Lab, pid: u32) -> Result<(), Error> {
         let process = Identity::of(pid).ok_or_else(|| self.exit_error(ExitStatus::default()))?;
         lab.record(process)?;
-        if !self.wait(STOP_TIMEOUT).map_err(|e| self.wait_error(e))? {
+        if !self.wait_for_exit(STOP_TIMEOUT).map_err(|e| self.wait_error(e))? {
             return Err(Error::NotReady { within: STOP_TIMEOUT, log: self.log_tail() });
         }
         self.upgraded_process = Some(process);
@@ -92,7 +92,7 @@ impl Switch {
     /// Checks that heddle is still running.
     pub fn check(&mut self) -> Result<(), Error> {
         let exit_status = match self.upgraded_process {
-            Some(_) => self.wait(Duration::ZERO).unwrap_or(true).then(ExitStatus::default),
+            Some(_) => self.wait_for_exit(Duration::ZERO).unwrap_or(true).then(ExitStatus::default),
             None => self.child.try_wait().ok().flatten(),
         };
         exit_status.map_or(Ok(()), |status| Err(self.exit_error(status)))
@@ -111,9 +111,9 @@ impl Switch {
             let text = String::from_utf8_lossy(&fs::read(log).unwrap_or_default()).into_owned();
             text.matches(": reloaded ").count() + text.matches("reload failed").count()
         };
-        let before = count_reloads(&self.log);
+        let reloads_before = count_reloads(&self.log);
         self.reload()?;
-        let mut has_result = || self.check().map(|()| count_reloads(&self.log) > before);
+        let mut has_result = || self.check().map(|()| count_reloads(&self.log) > reloads_before);
         let interval = Duration::from_millis(5);
         Cancel::new().poll("a reload", interval, READY_TIMEOUT, &mut has_result).map(drop)
     }
@@ -135,7 +135,7 @@ impl Switch {
     pub fn stop(mut self) -> Result<(), Error> {
         self.check()?;
         self.signal(Signal::TERM);
-        let has_exited = self.wait(STOP_TIMEOUT).map_err(|e| self.wait_error(e))?;
+        let has_exited = self.wait_for_exit(STOP_TIMEOUT).map_err(|e| self.wait_error(e))?;
         let status = if has_exited { self.child.wait() } else { self.kill_and_wait() };
         let status = status.map_err(|e| self.wait_error(e))?;
         if status.success() { Ok(()) } else { Err(self.exit_error(status)) }
@@ -168,7 +168,7 @@ impl Switch {
     fn kill_and_wait(&mut self) -> io::Result<ExitStatus> {
         if self.upgraded_process.is_some_and(Identity::is_alive) {
             self.signal(Signal::KILL);
-            self.wait(STOP_TIMEOUT)?;
+            self.wait_for_exit(STOP_TIMEOUT)?;
         }
         // `kill` does nothing if the child has already been reaped.
         self.child.kill()?;
@@ -182,7 +182,7 @@ impl Switch {
     }
 
     /// Waits for the exit without reaping the process. Returns false on timeout.
-    fn wait(&self, time: Duration) -> io::Result<bool> {
+    fn wait_for_exit(&self, time: Duration) -> io::Result<bool> {
         let pid = self.pid().try_into().ok().and_then(Pid::from_raw);
         let fd = match pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty()) {
             // An upgraded process is not a child of this one, so another process may have reaped it.
@@ -210,7 +210,7 @@ impl Drop for Switch {
 }
 
 /// Binds the sd_notify(3) socket, with a read timeout so that the caller can check for cancellation.
-fn listen(path: &Path) -> io::Result<UnixDatagram> {
+fn bind_notify(path: &Path) -> io::Result<UnixDatagram> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

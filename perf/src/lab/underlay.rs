@@ -89,7 +89,7 @@ impl Default for Underlay {
 impl Underlay {
     /// The address of a host, counted from zero.
     pub fn address(&self, host: usize) -> IpAddr {
-        self.on_link(host, 11).addr()
+        self.link_address(host, 11).addr()
     }
 
     /// The largest inner packet that fits.
@@ -98,7 +98,7 @@ impl Underlay {
     }
 
     /// An address on a host's link. Without routers, all hosts share one link.
-    fn on_link(&self, host: usize, number: u8) -> IpNet {
+    fn link_address(&self, host: usize, number: u8) -> IpNet {
         let host = u8::try_from(host).unwrap_or(u8::MAX);
         // All prefix lengths below are valid for their address family.
         match (self.family, self.routed) {
@@ -111,7 +111,7 @@ impl Underlay {
 
     /// The address of a host's router on the side of the host.
     fn edge_address(&self, host: usize) -> IpNet {
-        self.on_link(host, 1)
+        self.link_address(host, 1)
     }
 
     /// The address of a host's router on the side of the other routers.
@@ -162,13 +162,13 @@ impl Fabric {
         hosts: &[&Container],
     ) -> Result<Self, Error> {
         assert!(!underlay.routed || hosts.len() <= MAX_ROUTED_HOSTS, "{} hosts", hosts.len());
-        let host_address = |number| underlay.on_link(number, 11);
+        let host_address = |number| underlay.link_address(number, 11);
         let mut routers = Vec::new();
         let bridge = if underlay.routed {
             routers = lab.containers(&format!("{name}router"), hosts.len())?;
             for (number, (host, router)) in hosts.iter().zip(&routers).enumerate() {
-                let edge = (router, EDGE_DEVICE, underlay.edge_address(number));
-                underlay.add_link(lab, [(host, DEVICE, host_address(number)), edge])?;
+                let router_end = (router, EDGE_DEVICE, underlay.edge_address(number));
+                underlay.add_link(lab, [(host, DEVICE, host_address(number)), router_end])?;
             }
             let (members, address) = (Vec::from_iter(&routers), |host| underlay.core_address(host));
             let bridge = underlay.add_bridge(lab, name, &members, CORE_DEVICE, address)?;
@@ -184,7 +184,7 @@ impl Fabric {
         // Check reachability, because a device with carrier does not prove that the bridges and routers forward.
         for (number, host) in hosts.iter().enumerate() {
             for peer in (0..hosts.len()).filter(|&peer| peer != number) {
-                host.reach(underlay.address(peer), netlink::TIMEOUT, lab.cancel())?;
+                host.time_to_reply(underlay.address(peer), netlink::TIMEOUT, lab.cancel())?;
             }
         }
         Ok(Self { routers, bridge })

@@ -17,7 +17,7 @@ use super::workload;
 
 /// The service's address and port, and the backend's port.
 pub(crate) const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 255, 255, 253), 80);
-pub(crate) const TARGET: u16 = 8080;
+pub(crate) const BACKEND_PORT: u16 = 8080;
 /// The ports of the services that have no clients.
 pub(super) const IDLE_PORTS: [u16; 3] = [80, 5432, 6379];
 
@@ -26,7 +26,7 @@ const CONNECTIONS_PER_CLIENT: u32 = 1 << 14;
 
 /// The client address and source port of the connection with this index.
 #[inline]
-pub(crate) fn client(connection: u32) -> (Ipv4Addr, u16) {
+pub(crate) fn client_socket(connection: u32) -> (Ipv4Addr, u16) {
     let port = u16::try_from(CONNECTIONS_PER_CLIENT + connection % CONNECTIONS_PER_CLIENT)
         .unwrap_or_default();
     (Ipv4Addr::from((11 << 24) + 1 + connection / CONNECTIONS_PER_CLIENT), port)
@@ -37,7 +37,7 @@ fn socket((address, port): (Ipv4Addr, u16)) -> Socket {
 }
 
 fn backend() -> Socket {
-    socket((workload::ipv4(1), TARGET))
+    socket((workload::ipv4(1), BACKEND_PORT))
 }
 
 pub(super) fn services() -> Arc<Services> {
@@ -56,7 +56,7 @@ pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<
     // Touch all pages now, so that page faults are not measured.
     let _ = table.iter(Tick(0)).count();
     table.collapse(usize::MAX);
-    for client in (0..established).map(client).map(socket) {
+    for client in (0..established).map(client_socket).map(socket) {
         let connection = Connection {
             segment,
             protocol: protocol::TCP,

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use dataplane::ids::PortId;
 
-use super::clients::{IDLE_PORTS, TARGET, VIP};
+use super::clients::{BACKEND_PORT, IDLE_PORTS, VIP};
 use super::overlay::{self, LOCAL_VTEP, TUNNEL, VNI};
 use super::workload::{Frames, GATEWAY, Network, VIDS, Variant, Workload, ipv4, ipv6, mac};
 
@@ -55,7 +55,7 @@ fn network_table(network: Network) -> String {
 
 fn endpoint_tables(network: Network) -> String {
     let acl = match network {
-        Network::Ruled(count) => format!("acl = {:?}\n", rules(count)),
+        Network::Ruled(count) => format!("acl = {:?}\n", acl_rules(count)),
         _ => String::new(),
     };
     let table =
@@ -73,7 +73,7 @@ fn trunk_or_service(network: Network) -> String {
         ),
         Network::Clients(_) => format!(
             "[[service]]\nname = \"busy\"\nnetwork = \"site\"\nvip = \"{vip}\"\nports = [{port}]\n\
-             backends = [{{ address = \"{backend}:{TARGET}\" }}]\n"
+             backends = [{{ address = \"{backend}:{BACKEND_PORT}\" }}]\n"
         ),
         _ => String::new(),
     }
@@ -98,7 +98,7 @@ fn addresses(endpoint: u32) -> String {
 }
 
 /// An ACL of `count` rules: denials of unused addresses, followed by one that allows everything.
-fn rules(count: u32) -> Vec<String> {
+fn acl_rules(count: u32) -> Vec<String> {
     let deny = |number| format!("deny any to {}", Ipv4Addr::from((192 << 24) + 2 * number));
     (1..count).map(deny).chain(["allow any".to_owned()]).collect()
 }

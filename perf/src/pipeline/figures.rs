@@ -60,8 +60,8 @@ impl Row {
             cost_figure(key(quantity), "clocks", clocks).under(self.conditions)
         };
         let mut figures = vec![clocks("clocks per packet", &self.clocks)];
-        let with_io = self.clocks_with_ends.iter();
-        figures.extend(with_io.map(|repeats| clocks("clocks per packet with ends", repeats)));
+        let io_cycles = self.clocks_with_ends.iter();
+        figures.extend(io_cycles.map(|repeats| clocks("clocks per packet with ends", repeats)));
         figures.push(count_figure(key("allocations per packet"), "allocations", self.allocations));
         figures
     }
@@ -82,7 +82,7 @@ impl Scaling {
             let workload = format!("{}, {workers}", self.workload);
             let key = Key::new(SCALING_TABLE, &workload, quantity, HEDDLE);
             let figure = Figure::new(key, unit, Better::Higher, repeats.values.iter().copied());
-            with_share(figure, &self.share)
+            with_cpu_share(figure, &self.share)
         };
         let ratio = figure("2 workers against 1", "speed-up", "times", &self.ratio);
         [
@@ -97,25 +97,25 @@ impl Curves {
     fn figures(&self) -> Vec<Figure> {
         let mut figures = Vec::new();
         for point in &self.ports {
-            let key = on_curve(ports::TABLE, "one busy port", "ports", point.ports.into());
+            let key = curve_key(ports::TABLE, "one busy port", "ports", point.ports.into());
             let figure = cost_figure(key("clocks per packet"), "clocks", &point.clocks);
-            figures.push(with_share(figure, &point.share));
+            figures.push(with_cpu_share(figure, &point.share));
         }
         for point in &self.macs {
             // Plot the nominal size, because the number of learned addresses may differ slightly.
-            let key = on_curve(macs::TABLE, "learned FDB", "MACs", point.size);
+            let key = curve_key(macs::TABLE, "learned FDB", "MACs", point.size);
             figures.push(count_figure(key("memory per MAC"), "bytes", point.bytes_each));
             figures.push(cost_figure(key("lookup"), "ns", &point.lookup_ns));
             figures.push(cost_figure(key("learning again"), "ns", &point.learn_ns));
             figures.push(cost_figure(key("sweep"), "ms", &point.sweep_ms));
         }
         for point in &self.changes {
-            let key = on_curve(changes::TABLE, "one endpoint more", "endpoints", point.endpoints);
+            let key = curve_key(changes::TABLE, "one endpoint more", "endpoints", point.endpoints);
             figures.push(cost_figure(key("making the tables"), "µs", &point.change_us));
             figures.push(cost_figure(key("until in force"), "µs", &point.in_force_us));
         }
         for point in &self.vteps {
-            let key = on_curve(vteps::TABLE, "50 remotes each", "VTEPs", point.peers.into());
+            let key = curve_key(vteps::TABLE, "50 remotes each", "VTEPs", point.peers.into());
             figures.push(count_figure(key("memory"), "bytes", point.bytes as f64));
             figures.push(cost_figure(key("lookup"), "ns", &point.lookup_ns));
             figures.push(cost_figure(key("moving one remote"), "µs", &point.move_us));
@@ -125,7 +125,7 @@ impl Curves {
 }
 
 /// Returns a function that builds the report key of a quantity at one position of a cost curve.
-fn on_curve(table: &str, workload: &str, axis: &str, position: u32) -> impl Fn(&str) -> Key {
+fn curve_key(table: &str, workload: &str, axis: &str, position: u32) -> impl Fn(&str) -> Key {
     let at = Some(Point { axis: axis.to_owned(), value: position.into() });
     move |quantity| Key { at: at.clone(), ..Key::new(table, workload, quantity, HEDDLE) }
 }
@@ -139,7 +139,7 @@ fn count_figure(key: Key, unit: &str, count: f64) -> Figure {
 }
 
 /// Marks a figure as disturbed if the median CPU share of its thread was too low.
-fn with_share(figure: Figure, share: &Repeats) -> Figure {
+fn with_cpu_share(figure: Figure, share: &Repeats) -> Figure {
     let share = share.spread.median;
     Figure { disturbed: (share < MIN_CPU_SHARE).then(|| disturbance(share)), ..figure }
 }

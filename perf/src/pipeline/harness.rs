@@ -52,7 +52,7 @@ pub struct Harness {
     encapsulator: Option<PeerEncapsulator>,
     is_gso: bool,
     /// Free buffers, least recently used first.
-    slots: VecDeque<Frame>,
+    free_buffers: VecDeque<Frame>,
     batch: Vec<Packet>,
     counters: Vec<Arc<PortCounters>>,
     now: Nanos,
@@ -77,7 +77,7 @@ pub struct Totals {
 pub struct SharedTables {
     publication: Arc<Publication<Tables>>,
     fdb: Arc<pipelines::tables::fdb::Table>,
-    connections: Option<Arc<pipelines::tables::conntrack::Table>>,
+    conntrack: Option<Arc<pipelines::tables::conntrack::Table>>,
     pools: Vec<Pool>,
     topology: Topology,
 }
@@ -91,9 +91,9 @@ impl SharedTables {
             Geometry { owners: workers.into(), small: SLOTS + RESERVED_BUFFERS, runs: GSO_BUFFERS };
         let mut pools = Arena::create(geometry)?;
         pools.reverse();
-        let connections = workload.network.connections_in(topology.segment, workload.frames)?;
-        let fdb = workload.network.fdb_in(&topology)?;
-        Ok(Self { publication, fdb, connections, pools, topology })
+        let conntrack = workload.network.build_conntrack(topology.segment, workload.frames)?;
+        let fdb = workload.network.build_fdb(&topology)?;
+        Ok(Self { publication, fdb, conntrack, pools, topology })
     }
 
     /// Creates the benchmark harness for the next worker that has none yet.
@@ -106,7 +106,7 @@ impl SharedTables {
         let pool = self.pools.pop().ok_or(Error::NoWorker(worker))?;
         let subscriber = self.publication.subscribe(pool.owner())?;
         let mut state = WorkerState::new(Arc::clone(&self.fdb));
-        if let Some(connections) = &self.connections {
+        if let Some(connections) = &self.conntrack {
             state.connections = Arc::clone(connections);
         }
         let mut switch = Switch::new(state, subscriber);
@@ -123,8 +123,8 @@ impl SharedTables {
             };
             engine.attach(port, placement, Arc::clone(counters.push_mut(Arc::default())));
         }
-        let mut slots = VecDeque::with_capacity(SLOTS + RESERVED_BUFFERS);
-        slots.extend((0..SLOTS).map_while(|_| engine.pool().take(Size::Small)));
+        let mut free_buffers = VecDeque::with_capacity(SLOTS + RESERVED_BUFFERS);
+        free_buffers.extend((0..SLOTS).map_while(|_| engine.pool().take(Size::Small)));
         Ok(Harness {
             engine,
             traffic: Traffic::new(workload, worker.into()).with_gateway(self.topology.gateway_mac),
@@ -132,7 +132,7 @@ impl SharedTables {
             network: workload.network,
             encapsulator: PeerEncapsulator::new(workload.network, worker),
             is_gso: workload.frames == Frames::Super,
-            slots,
+            free_buffers,
             batch: Vec::with_capacity(dataplane::engine::BATCH),
             counters,
             now: Nanos(0),
@@ -172,15 +172,15 @@ impl Harness {
             let Some(frame) = self.take_free_buffer() else { break };
             let mut packet = Packet::new(frame, port);
             let endpoint = self.traffic.write(number, packet.room());
-            let fits = packet.set_len(self.traffic.frame_len());
-            debug_assert!(fits, "the slot was chosen so");
+            let has_room = packet.set_len(self.traffic.frame_len());
+            debug_assert!(has_room, "the slot was chosen so");
             packet.offload = self.traffic.offload();
             let is_tagged =
                 tag.is_none_or(|tag| dataplane::memory::vlan::push(&mut packet, tag).is_some());
             let encapsulator = self.encapsulator.as_ref();
-            let is_wrapped =
+            let is_encapsulated =
                 encapsulator.is_none_or(|peer| peer.wrap(endpoint, &mut packet).is_some());
-            debug_assert!(is_tagged && is_wrapped, "there is headroom");
+            debug_assert!(is_tagged && is_encapsulated, "there is headroom");
             self.batch.push(packet);
         }
         self.now.0 += PACKET_TIME_NS * self.batch.len() as u64;
@@ -217,7 +217,7 @@ impl Harness {
             && self.engine.pool().free().0 > RESERVED_BUFFERS
             && let Some(frame) = self.engine.pool().take(Size::Small)
         {
-            self.slots.push_back(frame);
+            self.free_buffers.push_back(frame);
         }
     }
 
@@ -249,7 +249,7 @@ impl Harness {
     }
 
     fn take_free_buffer(&mut self) -> Option<Frame> {
-        if self.is_gso { self.engine.pool().take(Size::Run) } else { self.slots.pop_front() }
+        if self.is_gso { self.engine.pool().take(Size::Run) } else { self.free_buffers.pop_front() }
     }
 }
 

@@ -66,7 +66,7 @@ impl Counted {
         ["workload", "instructions", "committed", "change", "allocations"];
 
     /// Describes the regression, if there is one.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn regression(&self) -> Option<String> {
         let Self { workload, instructions, allocations, committed_allocations, .. } = self;
         if allocations > committed_allocations && !self.blessed {
             return Some(format!(
@@ -108,7 +108,7 @@ pub fn count(
     instructions: &Instructions,
 ) -> Result<Vec<Counted>, Error> {
     let Instructions { baseline: path, bless } = instructions;
-    let mut baseline = read(path, *bless)?;
+    let mut baseline = read_baseline(path, *bless)?;
     let mut counts = Vec::new();
     for (workload, total) in workloads.iter().zip(run(workloads)?) {
         let instructions = per_packet(workload, total);
@@ -127,14 +127,14 @@ pub fn count(
         baseline.allocations_per_packet.insert(name.to_owned(), allocations);
     }
     if *bless {
-        write(path, &baseline)?;
+        write_baseline(path, &baseline)?;
     }
     Ok(counts)
 }
 
 /// Divides a count by the workload's packets, rounded to a tenth.
 fn per_packet(workload: &Workload, count: u64) -> f64 {
-    (count as f64 / packets(workload) as f64 * 10.0).round() / 10.0
+    (count as f64 / packet_count(workload) as f64 * 10.0).round() / 10.0
 }
 
 /// Runs a fixed number of packets of each workload, for the callgrind that runs this process. `names` are
@@ -177,11 +177,11 @@ fn control_callgrind(commands: &[&str]) -> Result<(), Error> {
 /// Processes the workload's packets, and returns the number of allocations in the measured function.
 fn process_packets(harness: &mut Harness, workload: &Workload) -> u64 {
     let mut allocations = 0;
-    for _ in 0..packets(workload) / BATCH {
+    for _ in 0..packet_count(workload) / BATCH {
         let port = harness.load(BATCH);
-        let before = alloc::allocations();
+        let count_before = alloc::allocations();
         harness.process(port);
-        allocations += alloc::allocations() - before;
+        allocations += alloc::allocations() - count_before;
         harness.settle();
     }
     allocations
@@ -205,7 +205,7 @@ const BATCH: usize = 256;
 /// The number of warm-up batches: enough for the flow cache to fill, or to disable itself.
 const WARM_UP_BATCHES: usize = 96;
 
-fn packets(workload: &Workload) -> usize {
+fn packet_count(workload: &Workload) -> usize {
     if workload.frames == Frames::Super { BATCH } else { 8 * BATCH }
 }
 
@@ -229,7 +229,7 @@ fn run(workloads: &[&'static Workload]) -> Result<Vec<u64>, Error> {
     let _ = fs::remove_file(&prefix);
     let take_dump = |(workload, number): (&&'static Workload, usize)| {
         let path = prefix.with_extension(number.to_string());
-        let total = fs::read_to_string(&path).ok().and_then(|text| total(&text));
+        let total = fs::read_to_string(&path).ok().and_then(|text| parse_total(&text));
         let _ = fs::remove_file(&path);
         let to_error = || Error::Callgrind { workload: workload.name, log: log.clone() };
         total.filter(|&total| total > 0).ok_or_else(to_error)
@@ -238,7 +238,7 @@ fn run(workloads: &[&'static Workload]) -> Result<Vec<u64>, Error> {
 }
 
 /// Parses the line `totals:` or `summary:` of callgrind's output.
-fn total(text: &str) -> Option<u64> {
+fn parse_total(text: &str) -> Option<u64> {
     let find = |prefix| text.lines().find_map(|line| line.strip_prefix(prefix));
     find("totals: ").or_else(|| find("summary: "))?.split_whitespace().next()?.parse().ok()
 }
@@ -249,7 +249,7 @@ fn last_lines(log: &str) -> String {
 }
 
 /// Reads the committed counts. With `bless`, a missing file counts as empty.
-fn read(path: &Path, bless: bool) -> Result<Baseline, Error> {
+fn read_baseline(path: &Path, bless: bool) -> Result<Baseline, Error> {
     match fs::read_to_string(path) {
         Ok(text) => serde_json::from_str(&text)
             .map_err(|source| Error::Counts { path: path.to_owned(), source }),
@@ -258,7 +258,7 @@ fn read(path: &Path, bless: bool) -> Result<Baseline, Error> {
     }
 }
 
-fn write(path: &Path, baseline: &Baseline) -> Result<(), Error> {
+fn write_baseline(path: &Path, baseline: &Baseline) -> Result<(), Error> {
     let to_error = |source| Error::Counts { path: path.to_owned(), source };
     let text = serde_json::to_string_pretty(baseline).map_err(to_error)? + "\n";
     fs::write(path, text).map_err(|source| Error::File { path: path.to_owned(), source })
@@ -270,9 +270,9 @@ mod tests {
 
     #[test]
     fn callgrind_total_is_parsed() {
-        assert_eq!(total("events: Ir\nsummary: 7\n\ntotals: 67257\n"), Some(67257));
-        assert_eq!(total("events: Ir\nsummary: 257 1\n"), Some(257));
-        assert_eq!(total("events: Ir\n"), None);
+        assert_eq!(parse_total("events: Ir\nsummary: 7\n\ntotals: 67257\n"), Some(67257));
+        assert_eq!(parse_total("events: Ir\nsummary: 257 1\n"), Some(257));
+        assert_eq!(parse_total("events: Ir\n"), None);
     }
 
     #[test]
@@ -285,12 +285,12 @@ mod tests {
             committed_allocations: 0.0,
             blessed,
         };
-        assert_eq!(count_of(102.9, false).failure(), None);
-        assert!(count_of(103.1, false).failure().unwrap().contains("flood-8-ports takes 103.1"));
-        assert_eq!(count_of(110.0, true).failure(), None);
-        assert_eq!(Counted { committed: None, ..count_of(110.0, false) }.failure(), None);
-        let allocating = Counted { allocations: 0.1, ..count_of(100.0, false) };
-        assert!(allocating.failure().unwrap().contains("allocates 0.1 times per packet"));
+        assert_eq!(count_of(102.9, false).regression(), None);
+        assert!(count_of(103.1, false).regression().unwrap().contains("flood-8-ports takes 103.1"));
+        assert_eq!(count_of(110.0, true).regression(), None);
+        assert_eq!(Counted { committed: None, ..count_of(110.0, false) }.regression(), None);
+        let with_allocation = Counted { allocations: 0.1, ..count_of(100.0, false) };
+        assert!(with_allocation.regression().unwrap().contains("allocates 0.1 times per packet"));
     }
 
     #[test]
@@ -298,12 +298,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut baseline = Baseline::default();
         baseline.instructions_per_packet.insert("gateway-arp".to_owned(), 67.5);
-        write(file.path(), &baseline).unwrap();
-        assert_eq!(read(file.path(), false).unwrap(), baseline);
+        write_baseline(file.path(), &baseline).unwrap();
+        assert_eq!(read_baseline(file.path(), false).unwrap(), baseline);
         fs::write(file.path(), "{").unwrap();
-        assert!(matches!(read(file.path(), true), Err(Error::Counts { .. })));
+        assert!(matches!(read_baseline(file.path(), true), Err(Error::Counts { .. })));
         let missing = Path::new("/nonexistent/instructions.json");
-        assert!(matches!(read(missing, false), Err(Error::File { .. })));
-        assert_eq!(read(missing, true).unwrap(), Baseline::default());
+        assert!(matches!(read_baseline(missing, false), Err(Error::File { .. })));
+        assert_eq!(read_baseline(missing, true).unwrap(), Baseline::default());
     }
 }

@@ -81,24 +81,24 @@ pub fn row(
     counts: SampleCounts,
     sweep: &mut Sweep,
 ) -> Result<Row, Error> {
-    let packets = packets(workload, batch, cache, counts);
+    let packets = packet_count(workload, batch, cache, counts);
     let dropped_before = harness.totals().dropped;
-    let mut bench =
+    let mut timer =
         BatchTimer { harness, batch, packets, timer_overhead: timer_overhead(), allocations: 0 };
-    bench.repeat(&mut Sweep::default());
+    timer.repeat(&mut Sweep::default());
     let meter = CpuShareMeter::start();
     let (mut cycles, mut cycles_with_io, mut longest) = (Vec::new(), Vec::new(), 0);
     for _ in 0..counts.repeats {
         let sweep = if cache == Cache::Cold { &mut *sweep } else { &mut Sweep::default() };
-        let (per_packet, gap) = bench.repeat(sweep);
+        let (per_packet, gap) = timer.repeat(sweep);
         cycles.push(per_packet);
         longest = longest.max(gap);
         if cache == Cache::Hot {
-            cycles_with_io.push(bench.cycles_with_io());
+            cycles_with_io.push(timer.cycles_with_io());
         }
     }
     let conditions = meter.stop(longest);
-    let allocations = bench.allocations as f64 / (packets * (counts.repeats + 1)) as f64;
+    let allocations = timer.allocations as f64 / (packets * (counts.repeats + 1)) as f64;
     Error::check_drops(workload.name, harness.totals().dropped - dropped_before)?;
     Ok(Row {
         workload: workload.name,
@@ -125,7 +125,7 @@ pub(super) fn repeat<const N: usize>(
     Vec::from_iter(columns).try_into().map_err(|_| Error::NoRepeats)
 }
 
-fn packets(workload: &Workload, batch: usize, cache: Cache, counts: SampleCounts) -> usize {
+fn packet_count(workload: &Workload, batch: usize, cache: Cache, counts: SampleCounts) -> usize {
     let batches = match cache {
         Cache::Hot => (counts.packets / batch).max(1),
         Cache::Cold => counts.sweeps,
@@ -152,11 +152,11 @@ impl BatchTimer<'_> {
         let (mut cycles, mut longest) = (0, 0);
         for _ in 0..self.packets / self.batch {
             let port = self.harness.load(self.batch);
-            sweep.run();
+            sweep.evict_caches();
             let allocations = alloc::allocations();
-            let begin = tsc();
+            let start_tsc = tsc();
             self.harness.process(port);
-            let batch_cycles = tsc() - begin;
+            let batch_cycles = tsc() - start_tsc;
             self.allocations += alloc::allocations() - allocations;
             self.harness.settle();
             cycles += batch_cycles.saturating_sub(self.timer_overhead);
@@ -167,19 +167,19 @@ impl BatchTimer<'_> {
 
     /// The cycles per packet including I/O: allocating a buffer, copying the frame, transmitting and freeing.
     fn cycles_with_io(&mut self) -> f64 {
-        let begin = tsc();
+        let start_tsc = tsc();
         for _ in 0..self.packets / self.batch {
             self.harness.run_batch(self.batch);
         }
-        (tsc() - begin) as f64 / self.packets as f64
+        (tsc() - start_tsc) as f64 / self.packets as f64
     }
 }
 
 /// The median cycles between two consecutive reads of the time-stamp counter.
 fn timer_overhead() -> u64 {
     let mut samples = [0; 257].map(|_| {
-        let begin = tsc();
-        tsc() - begin
+        let start_tsc = tsc();
+        tsc() - start_tsc
     });
     samples.sort_unstable();
     samples[samples.len() / 2]
@@ -203,7 +203,7 @@ impl Sweep {
         self.0.len() * size_of::<u64>()
     }
 
-    fn run(&mut self) {
+    fn evict_caches(&mut self) {
         const WORDS_PER_LINE: usize = 64 / size_of::<u64>();
         let sum =
             self.0.iter().step_by(WORDS_PER_LINE).fold(0u64, |sum, word| sum.wrapping_add(*word));
@@ -213,20 +213,20 @@ impl Sweep {
 
 /// Measures the share of a core that the calling thread gets.
 pub struct CpuShareMeter {
-    wall: Instant,
-    cpu: Duration,
+    wall_start: Instant,
+    cpu_start: Duration,
 }
 
 impl CpuShareMeter {
     /// Starts the measurement.
     pub fn start() -> Self {
-        Self { wall: Instant::now(), cpu: thread_time() }
+        Self { wall_start: Instant::now(), cpu_start: thread_time() }
     }
 
     /// Ends the measurement. `longest` is the longest stall that the caller observed, in cycles.
     pub fn stop(self, longest: u64) -> Conditions {
-        let wall = self.wall.elapsed().as_secs_f64();
-        let cpu = thread_time().saturating_sub(self.cpu).as_secs_f64();
+        let wall = self.wall_start.elapsed().as_secs_f64();
+        let cpu = thread_time().saturating_sub(self.cpu_start).as_secs_f64();
         let cycles_per_us = dataplane::cpu::tsc_frequency() as f64 / 1e6;
         Conditions { share: (cpu / wall).min(1.0), longest_gap_us: longest as f64 / cycles_per_us }
     }
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn busy_thread_has_a_positive_cpu_share() {
         let meter = CpuShareMeter::start();
-        while thread_time().saturating_sub(meter.cpu) < Duration::from_millis(2) {
+        while thread_time().saturating_sub(meter.cpu_start) < Duration::from_millis(2) {
             std::hint::black_box(timer_overhead());
         }
         assert!(meter.stop(0).share > 0.0);

@@ -138,7 +138,7 @@ impl Error {
 /// Runs the benchmarks that the options select.
 pub fn run(options: &Options) -> Result<Report, Error> {
     let workloads = selected_workloads(options)?;
-    let mut sweep = Sweep::of_this_machine();
+    let mut cache_sweep = Sweep::of_this_machine();
     let (origin, started) = (Origin::current(), Instant::now());
     let count = |instructions| instructions::count(&workloads, instructions);
     let instructions = options.instructions.as_ref().map_or(Ok(Vec::new()), count)?;
@@ -147,11 +147,11 @@ pub fn run(options: &Options) -> Result<Report, Error> {
     measure::pin(options.core)?;
     let mut rows = Vec::new();
     for workload in workloads.iter().filter(|_| options.clocks) {
-        rows.extend(rows_of(workload, options, &mut sweep)?);
+        rows.extend(rows_of(workload, options, &mut cache_sweep)?);
     }
     let curves = options.curves.then(|| curves::draw(cores)).transpose()?;
     let scaling = if options.scaling { scaling::measure(options, cores)? } else { Vec::new() };
-    let (sweep_bytes, seconds) = (sweep.bytes(), started.elapsed().as_secs_f64());
+    let (sweep_bytes, seconds) = (cache_sweep.bytes(), started.elapsed().as_secs_f64());
     Ok(Report { origin, sweep_bytes, seconds, rows, instructions, curves, scaling })
 }
 

@@ -39,7 +39,7 @@ pub fn role(port: PortId) -> Role {
     match port {
         UNDERLAY => Role::Underlay(underlay),
         PortId(peer) if port >= TUNNEL => {
-            let hops = Vec::from_iter(template(LOCAL_VTEP, address(peer), MACS));
+            let hops = Vec::from_iter(outer_headers(LOCAL_VTEP, address(peer), MACS));
             let networks = vec![Network { segment: SEGMENT, vni: VNI, sealed: false }];
             let tunnel = Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None };
             Role::Tunnel(Arc::new(tunnel))
@@ -83,10 +83,10 @@ pub(super) fn encrypt_peer(tables: &mut Tables, number: PortId, port: PortId) {
     if let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role {
         let tunnel = Arc::make_mut(tunnel);
         tunnel.networks.iter_mut().for_each(|network| network.sealed = true);
-        let outbound = (0..WORKERS).filter_map(|worker| outbound(number, worker));
+        let outbound = (0..WORKERS).filter_map(|worker| outbound_sa(number, worker));
         tunnel.sealing = Some(Arc::new(OutboundSet::new(outbound)));
     }
-    for (spi, key) in (0..WORKERS).filter_map(|worker| association(number, worker)) {
+    for (spi, key) in (0..WORKERS).filter_map(|worker| spi_and_key(number, worker)) {
         tables.inbound.insert(Arc::new(Inbound::new(spi, key, port)));
     }
 }
@@ -95,14 +95,14 @@ pub(super) fn encrypt_peer(tables: &mut Tables, number: PortId, port: PortId) {
 pub const WORKERS: u8 = 2;
 
 /// A worker's SA for the peer at a port. The same key serves both directions.
-fn outbound(port: PortId, worker: u8) -> Option<Outbound> {
-    let (spi, key) = association(port, worker)?;
+fn outbound_sa(port: PortId, worker: u8) -> Option<Outbound> {
+    let (spi, key) = spi_and_key(port, worker)?;
     Some(Outbound::new(spi, key, 1))
 }
 
-fn association(port: PortId, worker: u8) -> Option<(Spi, Key)> {
+fn spi_and_key(port: PortId, worker: u8) -> Option<(Spi, Key)> {
     let spi = spi(port, worker);
-    Some((Spi::new(spi)?, Key::new(Cipher::Aes128Gcm, &key_of(spi), SALT).ok()?))
+    Some((Spi::new(spi)?, Key::new(Cipher::Aes128Gcm, &aes_key(spi), SALT).ok()?))
 }
 
 pub(crate) fn spi(port: PortId, worker: u8) -> u32 {
@@ -110,7 +110,7 @@ pub(crate) fn spi(port: PortId, worker: u8) -> u32 {
 }
 
 /// The AES key that the benchmark uses for an SPI.
-pub(crate) fn key_of(spi: u32) -> [u8; 16] {
+pub(crate) fn aes_key(spi: u32) -> [u8; 16] {
     zerocopy::transmute!([spi.to_be_bytes(); 4])
 }
 
@@ -126,9 +126,9 @@ pub struct PeerEncapsulator {
 impl PeerEncapsulator {
     /// Creates the encapsulator for one worker; `None` if the network's frames do not come from peers.
     pub fn new(network: WorkloadNetwork, worker: u8) -> Option<Self> {
-        let headers = template(address(TUNNEL.0), LOCAL_VTEP, [MACS[1], MACS[0]])?;
+        let headers = outer_headers(address(TUNNEL.0), LOCAL_VTEP, [MACS[1], MACS[0]])?;
         let ports = (0..network.ports()).map(PortId).filter(|port| *port >= TUNNEL);
-        let sas = ports.filter_map(|port| outbound(port, worker));
+        let sas = ports.filter_map(|port| outbound_sa(port, worker));
         let sas = if network.is_sealed() { sas.collect() } else { Vec::new() };
         network.is_from_peer().then_some(Self { headers, sas })
     }
@@ -154,6 +154,6 @@ impl PeerEncapsulator {
     }
 }
 
-fn template(source: IpAddr, destination: IpAddr, macs: [MacAddr; 2]) -> Option<Template> {
+fn outer_headers(source: IpAddr, destination: IpAddr, macs: [MacAddr; 2]) -> Option<Template> {
     Template::new(&Ends { macs: macs.into(), source, destination, port: VXLAN_PORT })
 }

@@ -100,7 +100,7 @@ impl Report {
             let Row { workload, batch, allocations, .. } = row;
             format!("{workload} at batch {batch} allocates {allocations} times per packet")
         });
-        let regressions = self.instructions.iter().filter_map(Counted::failure);
+        let regressions = self.instructions.iter().filter_map(Counted::regression);
         allocation_failures.chain(regressions).collect()
     }
 }
@@ -165,7 +165,7 @@ impl Report {
 
 impl Row {
     fn cells(&self, cycles_per_ns: f64) -> [String; HEADINGS.len()] {
-        let with_io = self.clocks_with_ends.iter().map(|io| format!("{:.1}", io.spread.median));
+        let io_cycles = self.clocks_with_ends.iter().map(|io| format!("{:.1}", io.spread.median));
         let disturbed_suffix = if self.conditions.undisturbed() { "" } else { " DISTURBED" };
         [
             self.workload.to_owned(),
@@ -173,7 +173,7 @@ impl Row {
             self.batch.to_string(),
             self.clocks.spread.to_string(),
             format!("{:.1}", self.clocks.spread.median / cycles_per_ns),
-            with_io.collect(),
+            io_cycles.collect(),
             format!("{:.0}", self.allocations),
             format!("{:.3}{disturbed_suffix}", self.conditions.share),
             format!("{:.0}", self.conditions.longest_gap_us),

@@ -72,12 +72,12 @@ impl Topology {
         let mut uplinks = (0..).zip(tables.ports.iter()).filter_map(|(id, row)| {
             matches!(row.role, Role::Trunk(_) | Role::Underlay(_)).then_some(PortId(id))
         });
-        let find = |port: PortId| match configuration::endpoint_at(network, port) {
+        let find_port = |port: PortId| match configuration::endpoint_at(network, port) {
             Some(endpoint) => tables.stations.find(Key::new(segment, mac(endpoint))?),
             None if port >= overlay::TUNNEL => tables.peers.find(overlay::address(port.0).into()),
             None => uplinks.next(),
         };
-        let ports = (0..network.ports()).map(PortId).map(find).collect::<Option<_>>()?;
+        let ports = (0..network.ports()).map(PortId).map(find_port).collect::<Option<_>>()?;
         Some(Self { segment, gateway_mac, ports, has_one_vlan: true })
     }
 }

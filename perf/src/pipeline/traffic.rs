@@ -10,20 +10,20 @@ use zerocopy::IntoBytes;
 
 use super::workload::{self, Frames, GATEWAY, GATEWAY_MAC, Network, Variant, Workload};
 use super::{clients, overlay};
-use crate::headers::{at, over_ethernet, over_ipv4, over_ipv6, over_udp};
+use crate::headers::{at, ethernet_frame, ipv4_packet, ipv6_packet, over_udp};
 
 /// Bytes of a frame, FCS not included.
 pub const FRAME_LEN: usize = 64;
 
 /// The frame length of the `Frames::Long` workloads, in bytes.
-const LONG_LEN: usize = 1_434;
+const LONG_FRAME_LEN: usize = 1_434;
 
 /// The number of segments in a GSO packet, and the payload bytes of each.
 pub const SEGMENTS: usize = 45;
 const SEGMENT_BYTES: u16 = 1448;
 
-const L3: usize = ethernet::HEADER_LEN;
-const L4: usize = L3 + ipv4::HEADER_LEN;
+const L3_OFFSET: usize = ethernet::HEADER_LEN;
+const L4: usize = L3_OFFSET + ipv4::HEADER_LEN;
 /// The offset of the transport header, [`L4`], as the `u16` that [`Offload::csum_start`] needs.
 const CSUM_START: u16 = 34;
 const _: () = assert!(CSUM_START as usize == L4);
@@ -32,7 +32,7 @@ const _: () = assert!(CSUM_START as usize == L4);
 #[derive(Debug)]
 pub struct Traffic {
     network: Network,
-    frames: Frames,
+    frame_kind: Frames,
     variant: Variant,
     gateway_mac: MacAddr,
     /// A frame that is complete except for its addresses.
@@ -51,7 +51,7 @@ impl Traffic {
         }
         Self {
             network: workload.network,
-            frames: workload.frames,
+            frame_kind: workload.frames,
             variant,
             gateway_mac: GATEWAY_MAC,
             template,
@@ -71,7 +71,7 @@ impl Traffic {
 
     /// The segmentation and checksum offload request of each frame.
     pub fn offload(&self) -> Offload {
-        match self.frames {
+        match self.frame_kind {
             Frames::Super => Offload {
                 checksum: Checksum::Partial,
                 gso: Gso::Tcp4,
@@ -85,10 +85,10 @@ impl Traffic {
 
     /// Chooses the ingress port of the next batch.
     pub fn next_port(&mut self) -> PortId {
-        if self.network.is_from_peer() && self.frames != Frames::Syn {
+        if self.network.is_from_peer() && self.frame_kind != Frames::Syn {
             return overlay::UNDERLAY;
         }
-        if self.network.remote().is_some() || self.frames == Frames::Syn {
+        if self.network.remote().is_some() || self.frame_kind == Frames::Syn {
             return PortId(0);
         }
         let port = self.random.below(self.network.ports().into());
@@ -104,7 +104,7 @@ impl Traffic {
         frame.copy_from_slice(&self.template);
         let l2: &mut ethernet::Header = at(frame, 0);
         l2.source = workload::mac(source);
-        l2.destination = match self.frames {
+        l2.destination = match self.frame_kind {
             Frames::Udp4 | Frames::Long | Frames::Udp6 | Frames::Super => {
                 workload::mac(destination)
             }
@@ -112,16 +112,16 @@ impl Traffic {
             Frames::Echo | Frames::Tcp | Frames::Syn => self.gateway_mac,
             Frames::Arp | Frames::Broadcast => MacAddr::BROADCAST,
         };
-        match self.frames {
+        match self.frame_kind {
             Frames::Udp6 => {
-                let l3: &mut ipv6::Header = at(frame, L3);
+                let l3: &mut ipv6::Header = at(frame, L3_OFFSET);
                 l3.source_address = workload::ipv6(source).octets();
                 l3.destination_address = workload::ipv6(destination).octets();
             }
             Frames::Arp => {
                 let request =
                     arp::Packet::request(workload::mac(source), workload::ipv4(source), GATEWAY);
-                *at(frame, L3) = request;
+                *at(frame, L3_OFFSET) = request;
             }
             Frames::Udp4 | Frames::Long | Frames::Super => {
                 set_addresses(frame, workload::ipv4(source), workload::ipv4(destination));
@@ -139,12 +139,12 @@ impl Traffic {
     /// Writes the addresses and ports of a connection, in the client's or the backend's direction.
     fn write_connection(&mut self, port: PortId, frame: &mut [u8]) {
         let Network::Clients(count) = self.network else { return };
-        let is_new = self.frames == Frames::Syn;
+        let is_new = self.frame_kind == Frames::Syn;
         let connection = if is_new { self.frame_count } else { self.random.below(count) };
-        let client = clients::client(connection);
+        let client = clients::client_socket(connection);
         let (from, to) = match port {
             PortId(0) => (client, clients::VIP),
-            _ => ((workload::ipv4(1), clients::TARGET), client),
+            _ => ((workload::ipv4(1), clients::BACKEND_PORT), client),
         };
         set_addresses(frame, from.0, to.0);
         let header: &mut tcp::Header = at(frame, L4);
@@ -182,25 +182,25 @@ impl Traffic {
 
 /// Sets the addresses of an IPv4 packet, and its header's checksum.
 fn set_addresses(frame: &mut [u8], source: Ipv4Addr, destination: Ipv4Addr) {
-    let l3: &mut ipv4::Header = at(frame, L3);
+    let l3: &mut ipv4::Header = at(frame, L3_OFFSET);
     l3.source_address = source.octets();
     l3.destination_address = destination.octets();
-    ipv4::fill_checksum(&mut frame[L3..L4]);
+    ipv4::fill_checksum(&mut frame[L3_OFFSET..L4]);
 }
 
 fn template(frames: Frames) -> Vec<u8> {
-    let ipv4 = |protocol, payload: &[u8]| (ethernet::IPV4, over_ipv4(protocol, payload));
+    let ipv4 = |protocol, payload: &[u8]| (ethernet::IPV4, ipv4_packet(protocol, payload));
     let (ethertype, body) = match frames {
         Frames::Udp4 | Frames::Broadcast => ipv4(protocol::UDP, &udp(30)),
-        Frames::Long => ipv4(protocol::UDP, &udp(LONG_LEN - L4)),
-        Frames::Udp6 => (ethernet::IPV6, over_ipv6(protocol::UDP, &udp(10))),
+        Frames::Long => ipv4(protocol::UDP, &udp(LONG_FRAME_LEN - L4)),
+        Frames::Udp6 => (ethernet::IPV6, ipv6_packet(protocol::UDP, &udp(10))),
         Frames::Arp => (ethernet::ARP, vec![0; size_of::<arp::Packet>()]),
         Frames::Echo => ipv4(protocol::ICMP, &echo()),
         Frames::Tcp => ipv4(protocol::TCP, tcp_header(tcp::ACK, 0).as_bytes()),
         Frames::Syn => ipv4(protocol::TCP, tcp_header(tcp::SYN, 0).as_bytes()),
         Frames::Super => ipv4(protocol::TCP, &gso_segment()),
     };
-    let mut frame = over_ethernet([MacAddr::default(); 2], &[], ethertype, &body);
+    let mut frame = ethernet_frame([MacAddr::default(); 2], &[], ethertype, &body);
     frame.resize(frame.len().max(FRAME_LEN), 0);
     frame
 }
@@ -272,7 +272,7 @@ mod tests {
             let mut buffer = vec![0; traffic.frame_len()];
             let expected = match workload.frames {
                 Frames::Super => 65_214,
-                Frames::Long => LONG_LEN,
+                Frames::Long => LONG_FRAME_LEN,
                 _ => FRAME_LEN,
             };
             assert_eq!(traffic.frame_len(), expected, "{}", workload.name);

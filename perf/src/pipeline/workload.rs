@@ -253,7 +253,7 @@ impl Network {
     pub fn tables(self) -> Tables {
         let mut tables = Tables::new(SEEDS[0]);
         for number in 0..self.ports() {
-            *tables.ports.row_mut(usize::from(number)) = self.port_row(number);
+            *tables.ports.row_mut(usize::from(number)) = self.port_entry(number);
             if matches!(self, Self::Endpoints(_) | Self::Ruled(_) | Self::Clients(_)) {
                 insert_mac(&mut tables, number.into(), PortId(number));
             }
@@ -277,10 +277,10 @@ impl Network {
 
     /// The conntrack table with the established connections, if the network has a service.
     pub fn connections(self, frames: Frames) -> Result<Option<Arc<Table>>, Error> {
-        self.connections_in(SEGMENT, frames)
+        self.build_conntrack(SEGMENT, frames)
     }
 
-    pub(super) fn connections_in(
+    pub(super) fn build_conntrack(
         self,
         segment: SegmentId,
         frames: Frames,
@@ -292,13 +292,13 @@ impl Network {
 
     /// An FDB in which all of the workload's dynamic MAC addresses are already learned.
     pub fn fdb(self) -> Result<Arc<fdb::Table>, Error> {
-        self.fdb_in(&Topology::of(self))
+        self.build_fdb(&Topology::of(self))
     }
 
-    pub(super) fn fdb_in(self, topology: &Topology) -> Result<Arc<fdb::Table>, Error> {
+    pub(super) fn build_fdb(self, topology: &Topology) -> Result<Arc<fdb::Table>, Error> {
         let table = empty_fdb(FDB_LINES)?;
         if let Self::Learned(count) | Self::Trunks(count) = self {
-            learn_in(&table, count, topology.segment, &topology.ports);
+            learn_macs(&table, count, topology.segment, &topology.ports);
             // Back the table with huge pages, as the daemon does once a table is in use.
             table.collapse(usize::MAX);
         }
@@ -324,20 +324,20 @@ impl Network {
         }
     }
 
-    fn port_row(self, number: u16) -> Port {
+    fn port_entry(self, number: u16) -> Port {
         let endpoint = u32::from(number);
         let addresses = [IpAddr::V4(ipv4(endpoint)), IpAddr::V6(ipv6(endpoint))];
         // The clients are behind a router, so only the backend's port has anti-spoofing.
         let is_backend = matches!(self, Self::Clients(_)) && number == 1;
         let is_local_endpoint = self.remote().is_some() && number == 0;
         let is_configured = matches!(self, Self::Endpoints(_) | Self::Ruled(_));
-        let has_identity = is_configured || is_backend || is_local_endpoint;
-        let learns = matches!(self, Self::Learned(_) | Self::Trunks(_));
+        let has_anti_spoof = is_configured || is_backend || is_local_endpoint;
+        let has_learning = matches!(self, Self::Learned(_) | Self::Trunks(_));
         let is_tunnel = self.through(PortId(number)).is_some();
         Port {
             role: self.role(number),
-            identity: has_identity.then(|| Arc::new(Identity::new(mac(endpoint), addresses))),
-            learns,
+            identity: has_anti_spoof.then(|| Arc::new(Identity::new(mac(endpoint), addresses))),
+            learns: has_learning,
             bars: if is_tunnel { Bars::PEER } else { Bars::NONE },
             mac_limit: u32::MAX,
             policy: if let Self::Ruled(count) = self { Some(policy(count)) } else { None },
@@ -366,16 +366,16 @@ pub(super) fn insert_mac(tables: &mut Tables, endpoint: u32, port: PortId) {
 
 /// An empty FDB of `lines` lines.
 pub fn empty_fdb(lines: usize) -> Result<fdb::Table, Error> {
-    let lines = SharedLines::create("heddle-perf-fdb", fdb::LAYOUT, lines)?;
-    Ok(fdb::Table::new(lines, usize::from(u16::MAX), [SEEDS[1], SEEDS[2]])?)
+    let table_memory = SharedLines::create("heddle-perf-fdb", fdb::LAYOUT, lines)?;
+    Ok(fdb::Table::new(table_memory, usize::from(u16::MAX), [SEEDS[1], SEEDS[2]])?)
 }
 
 /// Learns the MAC addresses of endpoints 0 to `count`, alternating between the two ports.
 pub fn learn(table: &fdb::Table, count: u32) {
-    learn_in(table, count, SEGMENT, &[PortId(0), PortId(1)]);
+    learn_macs(table, count, SEGMENT, &[PortId(0), PortId(1)]);
 }
 
-fn learn_in(table: &fdb::Table, count: u32, segment: SegmentId, ports: &[PortId]) {
+fn learn_macs(table: &fdb::Table, count: u32, segment: SegmentId, ports: &[PortId]) {
     for (endpoint, &port) in (0..count).zip(ports.iter().cycle()) {
         if let Some(key) = Key::new(segment, mac(endpoint)) {
             let entry = Entry { port, generation: PortGeneration::FIRST };

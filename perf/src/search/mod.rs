@@ -152,12 +152,12 @@ impl Search {
             (Some(lower), None) if lower >= self.max_load => None,
             (None, Some(upper)) if upper <= self.min_load => None,
             (Some(lower), upper) if lower >= start => {
-                let end = upper.map_or(self.max_load, |upper| (lower * upper).sqrt());
-                Some(end.min(lower * (lower / start).max(1.0 / step)))
+                let load_limit = upper.map_or(self.max_load, |upper| (lower * upper).sqrt());
+                Some(load_limit.min(lower * (lower / start).max(1.0 / step)))
             }
             (lower, Some(upper)) if upper <= start => {
-                let end = lower.map_or(self.min_load, |lower| (lower * upper).sqrt());
-                Some(end.max(upper * (upper / start).min(step)))
+                let load_limit = lower.map_or(self.min_load, |lower| (lower * upper).sqrt());
+                Some(load_limit.max(upper * (upper / start).min(step)))
             }
             _ => Some(start),
         }

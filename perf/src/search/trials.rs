@@ -60,7 +60,7 @@ impl Trials {
         let Bounds { lower, upper } = self.bounds(goal);
         let lower_bound = lower?;
         let at_bound = self.0.iter().filter(|trial| trial.load == lower_bound).copied().collect();
-        let conditional = lower_bound * (1.0 - typical_loss(at_bound, goal));
+        let conditional = lower_bound * (1.0 - quantile_loss(at_bound, goal));
         Some(Throughput { lower_bound, upper_bound: upper, conditional })
     }
 }
@@ -71,21 +71,21 @@ impl Trials {
 /// Short trials can establish an upper bound but no lower bound, because loss in a short trial implies loss in
 /// a long one. Short trials with low loss only offset those with high loss, as far as the exceed ratio allows.
 fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
-    let sum = |is_full: bool, high_loss: bool| -> Duration {
+    let trial_time = |is_full: bool, high_loss: bool| -> Duration {
         let matches = |trial: &&TrialResult| {
             (trial.duration >= goal.final_trial) == is_full
                 && (trial.loss_ratio > goal.loss_ratio) == high_loss
         };
         trials.iter().filter(matches).map(|trial| trial.duration).sum()
     };
-    let offset = sum(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
-    let high_loss = sum(true, true) + sum(false, true).saturating_sub(offset);
-    let low_loss = sum(true, false);
+    let offset = trial_time(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
+    let high_loss = trial_time(true, true) + trial_time(false, true).saturating_sub(offset);
+    let low_loss = trial_time(true, false);
     let total = (high_loss + low_loss).max(goal.duration_sum);
-    let tolerated = total.mul_f64(goal.exceed_ratio);
-    if high_loss > tolerated {
+    let tolerated_time = total.mul_f64(goal.exceed_ratio);
+    if high_loss > tolerated_time {
         Class::UpperBound
-    } else if total - low_loss <= tolerated {
+    } else if total - low_loss <= tolerated_time {
         Class::LowerBound
     } else {
         Class::Undecided
@@ -94,7 +94,7 @@ fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
 
 /// The loss ratio of the full-length trials at the quantile given by the exceed ratio (RFC 9971, appendix B).
 /// Time missing from the duration sum counts as total loss.
-fn typical_loss(mut trials: Vec<TrialResult>, goal: &Goal) -> f64 {
+fn quantile_loss(mut trials: Vec<TrialResult>, goal: &Goal) -> f64 {
     trials.retain(|trial| trial.duration >= goal.final_trial);
     trials.sort_by(|trial, other| trial.loss_ratio.total_cmp(&other.loss_ratio));
     let total_time: Duration = trials.iter().map(|trial| trial.duration).sum();
@@ -157,7 +157,7 @@ mod tests {
         let results = goals().map(|goal| trials.throughput(&goal));
         let expected = Throughput { lower_bound: 1e6, upper_bound: None, conditional: 1e6 };
         assert_eq!(results, [None, Some(expected), Some(expected), None]);
-        assert_eq!(typical_loss(trials.0, &goals()[3]), 0.001);
+        assert_eq!(quantile_loss(trials.0, &goals()[3]), 0.001);
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl FlowKind {
         if let Some(error) = IcmpError::of(packet) {
             return Self::IcmpError(error.inner.protocol, error.quoted);
         }
-        let Some(headers) = headers(packet) else { return Self::LaterFragment };
+        let Some(headers) = header_offsets(packet) else { return Self::LaterFragment };
         if headers.kind == Kind::Ipv6 && ipv6::is_extension(headers.protocol) {
             return Self::HiddenPorts;
         }
@@ -62,7 +62,7 @@ impl FlowKind {
             Some(ends) => {
                 let protocol = headers.protocol;
                 let flags =
-                    if protocol == protocol::TCP { flags(packet, &headers) } else { Some(0) };
+                    if protocol == protocol::TCP { tcp_flags(packet, &headers) } else { Some(0) };
                 flags.map_or(Self::HiddenPorts, |flags| Self::Flow { protocol, ends, flags })
             }
             // The packet is too short to hold its ports.
@@ -81,11 +81,11 @@ pub(super) fn ends(packet: &Packet) -> Option<Ends> {
 }
 
 /// The offsets of a packet's IP and transport headers, with or without VLAN tags; `None` for non-first fragments.
-fn headers(packet: &Packet) -> Option<Headers> {
+fn header_offsets(packet: &Packet) -> Option<Headers> {
     let layers = &packet.layers;
     let (kind, l3) = (layers.kind, layers.l3.into());
     match layers.l4 {
-        0 => match Fragment::any(packet) {
+        0 => match Fragment::of_any_protocol(packet) {
             Some(fragment) => fragment.headers.l4.is_some().then_some(fragment.headers),
             // Every IPv4 packet but a non-first fragment has a transport header.
             None if kind == Kind::Ipv4 => None,
@@ -97,11 +97,11 @@ fn headers(packet: &Packet) -> Option<Headers> {
 
 /// Whether a packet is neighbour discovery (RFC 4861), IGMP (RFC 3376) or MLD (RFC 3810).
 fn is_link_control(packet: &Packet) -> bool {
-    let kind = || layer4::<icmpv6::Header>(packet).map(|(header, _)| header.kind);
+    let icmp_type = || layer4::<icmpv6::Header>(packet).map(|(header, _)| header.kind);
     match packet.layers.protocol {
         // IGMP is sent only to multicast addresses (RFC 3376, 4).
         protocol::IGMP => packet.data().first().is_some_and(|first| first & 1 == 1),
-        protocol::ICMPV6 => kind().is_some_and(|kind| {
+        protocol::ICMPV6 => icmp_type().is_some_and(|kind| {
             (icmpv6::ROUTER_SOLICITATION..=icmpv6::REDIRECT).contains(&kind)
                 || mld::is_of_membership(kind)
         }),
@@ -111,11 +111,11 @@ fn is_link_control(packet: &Packet) -> bool {
 
 /// The flags of a TCP header that lies wholly within this packet or fragment. Bytes after the IP packet's end do not
 /// count.
-fn flags(packet: &Packet, headers: &Headers) -> Option<u8> {
-    let length = match headers.kind {
+fn tcp_flags(packet: &Packet, headers: &Headers) -> Option<u8> {
+    let ip_len = match headers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet)?.0.total_length.get().into(),
         _ => ipv6::HEADER_LEN + usize::from(layer3::<ipv6::Header>(packet)?.0.payload_length.get()),
     };
-    let segment = packet.data().get(headers.l4?..headers.l3 + length)?;
+    let segment = packet.data().get(headers.l4?..headers.l3 + ip_len)?;
     tcp::Header::ref_from_prefix(segment).ok().map(|(header, _)| header.flags)
 }

@@ -73,7 +73,7 @@ pub fn deliver<T: Trace>(
 fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
     let Some((gateway, ends)) = from.gateway.zip(flow_kind::ends(packet)) else { return false };
     let address = ends.destination.address;
-    let services = from.services.filter(|services| services.listens_at(address));
+    let services = from.services.filter(|services| services.is_vip(address));
     let is_for_service = |services: &Services| {
         let headers = Headers::of(packet);
         let sockets = headers.and_then(|headers| Ends::read(packet.data(), &headers));
@@ -113,7 +113,7 @@ impl<'t> Acls<'t> {
     }
 
     /// Whether the first matching rule allows a flow. The default is to deny.
-    fn allow<T: Trace>(self, state: &mut WorkerState, flow: &Flow) -> bool {
+    fn allows_flow<T: Trace>(self, state: &mut WorkerState, flow: &Flow) -> bool {
         for (rules, of_network) in [(self.endpoint, false), (self.network, true)] {
             if let Some((number, allows)) = rules.and_then(|rules| rules.judge(flow)) {
                 state.tell::<T>(|| TraceEvent::Ruled { number: Some(number), of_network, allows });
@@ -133,24 +133,24 @@ fn check_packet<T: Trace>(
     direction: Direction,
     packet: &Packet,
 ) -> Step {
-    let is_passed = match FlowKind::of(packet) {
+    let is_permitted = match FlowKind::of(packet) {
         // Address resolution must always work, and later fragments are useless without their first one.
         FlowKind::LinkControl | FlowKind::LaterFragment => true,
         FlowKind::HiddenPorts => false,
-        FlowKind::NonIp => acls.allow::<T>(state, &Flow::foreign(direction)),
+        FlowKind::NonIp => acls.allows_flow::<T>(state, &Flow::foreign(direction)),
         FlowKind::IcmpError(protocol, quoted) => {
-            is_allowed::<T>(state, acls, port, direction.opposite(), protocol, quoted)
+            is_tracked_allowed::<T>(state, acls, port, direction.opposite(), protocol, quoted)
         }
         FlowKind::Flow { protocol, ends, flags } => {
             let flow = Flow::new(direction, protocol, &ends);
             track_flow::<T>(state, acls, port, &flow, protocol, ends, flags)
         }
     };
-    if is_passed { Continue(()) } else { Break(Verdict::Drop(drops::DENIED)) }
+    if is_permitted { Continue(()) } else { Break(Verdict::Drop(drops::DENIED)) }
 }
 
 /// Whether a packet that travelled in this direction belongs to a tracked flow that the current rules allow.
-fn is_allowed<T: Trace>(
+fn is_tracked_allowed<T: Trace>(
     state: &mut WorkerState,
     acls: Acls<'_>,
     port: PortId,
@@ -158,10 +158,10 @@ fn is_allowed<T: Trace>(
     protocol: u8,
     ends: Ends,
 ) -> bool {
-    let Some((entry, is_original)) = find(state, port, protocol, &ends) else { return false };
+    let Some((entry, is_original)) = find_flow(state, port, protocol, &ends) else { return false };
     let (initial_direction, first_ends) = initial_direction_and_ends(direction, ends, is_original);
     entry.connection.station == acls.ruleset_hash(initial_direction)
-        || acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends))
+        || acls.allows_flow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends))
 }
 
 /// The direction and sockets of a flow's first packet, given those of a packet in its original or reply direction.
@@ -188,7 +188,7 @@ fn track_flow<T: Trace>(
         acls.ruleset_hash(initial_direction_and_ends(flow.direction, ends, is_original).0)
     };
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
-    let is_original = match find(state, port, protocol, &ends) {
+    let is_original = match find_flow(state, port, protocol, &ends) {
         // A SYN is never a reply. Otherwise an attacker could open a connection with a segment that looks like one.
         Some((entry, is_original))
             if entry.connection.station == ruleset_hash(is_original)
@@ -209,10 +209,10 @@ fn track_flow<T: Trace>(
     };
     let (initial_direction, first_ends) =
         initial_direction_and_ends(flow.direction, ends, is_original);
-    if !acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends)) {
+    if !acls.allows_flow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends)) {
         return false;
     }
-    match find(state, port, protocol, &ends) {
+    match find_flow(state, port, protocol, &ends) {
         Some((entry, was_original)) if was_original == is_original => {
             entry.move_to(ruleset_hash(is_original));
             entry.note(Event::of(flags, is_original), state.tick);
@@ -248,7 +248,7 @@ fn flow_entry(port: PortId, protocol: u8, ends: &Ends, ruleset_hash: MacAddr) ->
 }
 
 /// The flow that a packet belongs to, and whether the packet is in the original direction.
-fn find<'s>(
+fn find_flow<'s>(
     state: &'s WorkerState,
     port: PortId,
     protocol: u8,
@@ -256,14 +256,14 @@ fn find<'s>(
 ) -> Option<(Found<'s>, bool)> {
     let segment = SegmentId(port.0);
     // ACL conntrack entries have no NAT, so a reply's tuple is the request's, reversed.
-    let find_from = |client, server| {
+    let find_tuple = |client, server| {
         state
             .flows
             .find(&Lookup { segment, protocol, client, way: Target::ToService(server) }, state.tick)
     };
-    let entry = find_from(ends.source, ends.destination).map(|entry| (entry, true));
+    let entry = find_tuple(ends.source, ends.destination).map(|entry| (entry, true));
     let entry =
-        entry.or_else(|| find_from(ends.destination, ends.source).map(|entry| (entry, false)));
+        entry.or_else(|| find_tuple(ends.destination, ends.source).map(|entry| (entry, false)));
     Reads::note(&state.flow_reads, entry.as_ref().map(|(entry, _)| entry));
     entry
 }

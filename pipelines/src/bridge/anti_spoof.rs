@@ -125,7 +125,7 @@ fn check_ipv6(identity: &Identity, packet: &Packet) -> Step {
     if !(is_valid || is_icmp && is_link_local_mld_report(source, packet)) {
         return drop(drops::SPOOFED_IP);
     }
-    if is_icmp { check_neighbor(identity, source, packet) } else { Continue(()) }
+    if is_icmp { check_ndp(identity, source, packet) } else { Continue(()) }
 }
 
 /// Whether a packet is an MLD report from any link-local address. A kernel's link-local address need not derive from
@@ -142,7 +142,7 @@ fn is_link_local_mld_report(source: Ipv6Addr, packet: &Packet) -> bool {
 
 /// Checks neighbour discovery (RFC 4861). The link-layer address options and an advertised target must be the
 /// endpoint's, and only the gateway may send router messages.
-fn check_neighbor(identity: &Identity, source: Ipv6Addr, packet: &Packet) -> Step {
+fn check_ndp(identity: &Identity, source: Ipv6Addr, packet: &Packet) -> Step {
     let Some((header, body)) = layer4::<icmpv6::Header>(packet) else {
         return drop(drops::MALFORMED);
     };

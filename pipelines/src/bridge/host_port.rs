@@ -15,7 +15,7 @@ use crate::observe::trace::TraceEvent;
 use crate::tables::{Role, Tables};
 
 /// Hands a frame to this host's kernel.
-pub(crate) fn leave<T: Trace>(
+pub(crate) fn send_to_kernel<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -47,9 +47,9 @@ pub(super) fn passes_flood_copy(tables: &Tables, port: PortId, packet: &Packet) 
         }
         _ if !to.bars.is_host_port() || to.learns => true,
         _ => {
-            let source = packet.data().get(6..12);
+            let source_mac = packet.data().get(6..12);
             tables.host_port(segment).is_some()
-                && row.gateway.as_ref().is_some_and(|gateway| source != Some(&gateway.mac.0))
+                && row.gateway.as_ref().is_some_and(|gateway| source_mac != Some(&gateway.mac.0))
         }
     }
 }

@@ -114,8 +114,8 @@ pub fn forward<'t, T: Trace>(
         return multicast::forward::<_, T>(state, tables, from, addresses, packet);
     }
     let Some(key) = Key::of_word(from.segment, addresses.destination) else { return flood };
-    let target =
-        Location::of(tables, state.fdb.view(), state.tick, from.ageing, key).and_then(|location| {
+    let egress_port = Location::of(tables, state.fdb.view(), state.tick, from.ageing, key)
+        .and_then(|location| {
             let (port, row) = location.port(tables, from.segment)?;
             state.tell::<T>(|| {
                 if location.is_learned() {
@@ -126,7 +126,7 @@ pub fn forward<'t, T: Trace>(
             });
             Some((port, row))
         });
-    match target {
+    match egress_port {
         Some((port, _)) if port == from.id => Break(Verdict::Drop(drops::HAIRPIN)),
         Some((port, to)) => {
             if from.port.bars.any(to.bars) {

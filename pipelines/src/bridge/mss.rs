@@ -10,7 +10,7 @@ use dataplane::wire::{ipv4, ipv6, protocol, tcp};
 
 use crate::context::state::WorkerState;
 use crate::observe::trace::TraceEvent;
-use crate::packet::headers::{at, layer4};
+use crate::packet::headers::{header_mut, layer4};
 use crate::tables::{Port, Role};
 
 /// Lowers the MSS option of a TCP SYN to fit both ports, if one of them is a tunnel. The option is never raised or
@@ -60,27 +60,27 @@ fn lower_mss(mtu: u16, packet: &mut Packet) -> Option<u16> {
     let mut new_mss = None;
     while offsets != 0 {
         let offset = tcp::HEADER_LEN + usize::try_from(offsets.trailing_zeros()).ok()?;
-        new_mss = lower_at(offset, max_mss, packet).or(new_mss);
+        new_mss = lower_mss_at(offset, max_mss, packet).or(new_mss);
         offsets &= offsets - 1;
     }
     new_mss
 }
 
 /// Lowers the MSS value at `offset` in the TCP header to `max_mss`, if it is larger.
-fn lower_at(offset: usize, max_mss: u16, packet: &mut Packet) -> Option<u16> {
+fn lower_mss_at(offset: usize, max_mss: u16, packet: &mut Packet) -> Option<u16> {
     let l4 = packet.layers.l4;
     let is_partial = packet.offload.checksum == Checksum::Partial;
     let start = usize::from(l4) + offset;
-    let value: &mut [u8; 2] = packet.data_mut().get_mut(start..)?.first_chunk_mut()?;
-    let old_mss = *value;
+    let mss_bytes: &mut [u8; 2] = packet.data_mut().get_mut(start..)?.first_chunk_mut()?;
+    let old_mss = *mss_bytes;
     if u16::from_be_bytes(old_mss) <= max_mss {
         return None;
     }
-    *value = max_mss.to_be_bytes();
+    *mss_bytes = max_mss.to_be_bytes();
     // An offloaded (partial) checksum covers only the pseudo-header, so it needs no update.
     if !is_partial {
         let (old, new) = (Sum::of(&old_mss).at(offset), Sum::word(max_mss).at(offset));
-        let segment: &mut tcp::Header = at(packet, l4)?;
+        let segment: &mut tcp::Header = header_mut(packet, l4)?;
         segment.checksum = checksum::update(segment.checksum, old, new);
     }
     Some(max_mss)
@@ -92,7 +92,7 @@ fn mss_offsets(options: &[u8]) -> Option<u64> {
     let (mut mss_offsets, mut offset) = (0, 0);
     while let Some(&kind) = options.get(offset) {
         offset += match kind {
-            END => break,
+            END_OF_OPTIONS => break,
             NO_OPERATION => 1,
             kind => {
                 let length = usize::from(*options.get(offset + 1)?);
@@ -111,7 +111,7 @@ fn mss_offsets(options: &[u8]) -> Option<u64> {
 }
 
 /// TCP option kinds (RFC 9293, 3.1).
-const END: u8 = 0;
+const END_OF_OPTIONS: u8 = 0;
 const NO_OPERATION: u8 = 1;
 const MAXIMUM_SEGMENT_SIZE: u8 = 2;
 

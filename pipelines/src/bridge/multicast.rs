@@ -43,10 +43,10 @@ pub fn forward<R, T: Trace>(
     if is_message(packet) && !matches!(from.port.role, Role::Host(_)) {
         return Break(punt(state, from, snooping.host));
     }
-    let Some(group) = group(packet) else { return flood };
-    let list = tables.groups.find(Neighbor { segment: from.segment, address: group.into() });
-    state.tell::<T>(|| TraceEvent::Group { group: group.into(), known: list != NO_MEMBERS });
-    Break(Verdict::Flood(from.segment, list))
+    let Some(group) = group_address(packet) else { return flood };
+    let member_list = tables.groups.find(Neighbor { segment: from.segment, address: group.into() });
+    state.tell::<T>(|| TraceEvent::Group { group: group.into(), known: member_list != NO_MEMBERS });
+    Break(Verdict::Flood(from.segment, member_list))
 }
 
 /// Punts an IGMP or MLD message or a peer's reachability (convergence) probe to the host stack, within the ingress port's rate limit.
@@ -60,7 +60,7 @@ pub(crate) fn punt(state: &WorkerState, from: &Origin<'_>, host: PortId) -> Verd
 
 /// The destination group of an untagged IP multicast packet, unless it is link-scoped.
 #[inline]
-fn group(packet: &Packet) -> Option<IpAddr> {
+fn group_address(packet: &Packet) -> Option<IpAddr> {
     let group: IpAddr = match packet.layers.kind {
         _ if !packet.layers.are_plain() => return None,
         Kind::Ipv4 => layer3::<ipv4::Header>(packet)?.0.destination().into(),
@@ -73,7 +73,7 @@ fn group(packet: &Packet) -> Option<IpAddr> {
 /// Whether a packet is an IGMP or MLD query or report.
 #[inline]
 pub fn is_message(packet: &Packet) -> bool {
-    let kind = match (packet.layers.kind, packet.layers.protocol) {
+    let message_type = match (packet.layers.kind, packet.layers.protocol) {
         _ if !packet.layers.are_plain() => None,
         (Kind::Ipv4, protocol::IGMP) => {
             layer4::<u8>(packet).map(|(kind, _)| igmp::is_of_membership(*kind))
@@ -83,7 +83,7 @@ pub fn is_message(packet: &Packet) -> bool {
         }
         _ => None,
     };
-    kind.unwrap_or(false)
+    message_type.unwrap_or(false)
 }
 
 /// Whether a packet is an IGMP or MLD message that snooping consumes.

@@ -17,7 +17,7 @@ use crate::context::state::WorkerState;
 use crate::drops;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Address;
-use crate::packet::headers::{address_to_sender, at, layer3, layer4};
+use crate::packet::headers::{address_to_sender, header_mut, layer3, layer4};
 use crate::packet::parse::MacAddresses;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables, Unknown};
@@ -54,11 +54,11 @@ fn resolve<T: Trace>(
     if matches!(from.port.role, Role::Tunnel(_)) {
         return Continue(());
     }
-    let Some(address) = target(packet) else { return Continue(()) };
+    let Some(address) = target_address(packet) else { return Continue(()) };
     match tables.neighbors.find(Neighbor { segment: from.segment, address }) {
         Some(mac) if mac.to_u64() == addresses.source => Continue(()),
         Some(mac) => {
-            if reply(mac, packet).is_none() {
+            if rewrite_to_reply(mac, packet).is_none() {
                 return Continue(());
             }
             let kind = packet.layers.kind;
@@ -73,7 +73,7 @@ fn resolve<T: Trace>(
 }
 
 /// The target address of an untagged ARP request or neighbour solicitation.
-pub(crate) fn target(packet: &Packet) -> Option<Address> {
+pub(crate) fn target_address(packet: &Packet) -> Option<Address> {
     match packet.layers.kind {
         _ if !packet.layers.are_plain() => None,
         Kind::Arp => {
@@ -90,7 +90,7 @@ pub(crate) fn target(packet: &Packet) -> Option<Address> {
     }
 }
 
-pub(crate) fn reply(mac: MacAddr, packet: &mut Packet) -> Option<()> {
+pub(crate) fn rewrite_to_reply(mac: MacAddr, packet: &mut Packet) -> Option<()> {
     match packet.layers.kind {
         Kind::Arp => reply_arp(mac, packet),
         _ => reply_solicitation(mac, 0, packet),
@@ -100,7 +100,7 @@ pub(crate) fn reply(mac: MacAddr, packet: &mut Packet) -> Option<()> {
 /// Rewrites an ARP request into the reply from `mac` (RFC 826).
 pub fn reply_arp(mac: MacAddr, packet: &mut Packet) -> Option<()> {
     let l3 = packet.layers.l3;
-    let request: &mut arp::Packet = at(packet, l3)?;
+    let request: &mut arp::Packet = header_mut(packet, l3)?;
     *request = request.reply(mac);
     address_to_sender(mac, packet)
 }
@@ -128,7 +128,7 @@ pub fn reply_solicitation(mac: MacAddr, flags: u32, packet: &mut Packet) -> Opti
     packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
     address_to_sender(mac, packet)?;
     if requester.is_unspecified() {
-        let l2: &mut ethernet::Header = at(packet, 0)?;
+        let l2: &mut ethernet::Header = header_mut(packet, 0)?;
         l2.destination = ipv6::multicast_mac(ALL_NODES);
     }
     Some(())
@@ -141,7 +141,7 @@ struct Advertisement {
     ip: ipv6::Header,
     icmp: icmpv6::Header,
     neighbor: icmpv6::Neighbor,
-    option: icmpv6::LinkLayerAddress,
+    lladdr_option: icmpv6::LinkLayerAddress,
 }
 
 impl Advertisement {
@@ -168,16 +168,16 @@ impl Advertisement {
                 checksum: 0.into(),
             },
             neighbor: icmpv6::Neighbor { flags: flags.into(), target_address: target.octets() },
-            option: icmpv6::LinkLayerAddress::new(icmpv6::TARGET_LINK_LAYER_ADDRESS, mac),
+            lladdr_option: icmpv6::LinkLayerAddress::new(icmpv6::TARGET_LINK_LAYER_ADDRESS, mac),
         };
-        let pseudo = checksum::pseudo_v6(
+        let pseudo_sum = checksum::pseudo_v6(
             &message.ip.source_address,
             &message.ip.destination_address,
             protocol::ICMPV6,
             u32::from(ADVERTISEMENT_LEN),
         );
-        let body = Sum::of(&message.as_bytes()[ipv6::HEADER_LEN..]);
-        message.icmp.checksum = pseudo.combine(body).checksum();
+        let body_sum = Sum::of(&message.as_bytes()[ipv6::HEADER_LEN..]);
+        message.icmp.checksum = pseudo_sum.combine(body_sum).checksum();
         message
     }
 }

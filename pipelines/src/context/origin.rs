@@ -43,7 +43,7 @@ pub struct Origin<'t> {
     /// The port that received the packets: the underlay's, for a peer.
     receiving_port: PortId,
     /// The VLAN ID, or the outer source address and VNI, that all packets with this ingress context share.
-    mark: OriginKey,
+    origin_key: OriginKey,
     /// The receiving port if all its packets share one ingress context (not a trunk, underlay or tunnel), otherwise [`NO_PORT`].
     uniform_port: PortId,
     /// Whether the ingress port or segment has changed within the current run of packets.
@@ -89,40 +89,40 @@ impl<'t> Origin<'t> {
     pub fn of(tables: &'t Tables, packet: &Packet) -> Self {
         let receiving_port = packet.in_port;
         let port = tables.port(receiving_port);
-        let mark = OriginKey::of(&port.role, packet);
-        let (id, port, segment, outer) = match (&port.role, mark) {
+        let origin_key = OriginKey::of(&port.role, packet);
+        let (id, port, segment, outer) = match (&port.role, origin_key) {
             (Role::Trunk(trunk), OriginKey::Vid(vid)) => {
                 (receiving_port, port, trunk.segment(vid), 0)
             }
-            (Role::Underlay(_), OriginKey::Outer(mark)) => match peer(tables, mark) {
+            (Role::Underlay(_), OriginKey::Outer(mark)) => match peer_and_segment(tables, mark) {
                 Some((id, segment)) => (id, tables.port(id), segment, mark.len),
                 None => (receiving_port, port, SegmentId::NONE, 0),
             },
             // A decrypted packet belongs to the SA's peer, whatever its outer source address is.
-            (Role::Tunnel(_), OriginKey::Outer(mark)) => match network(tables, port, mark) {
+            (Role::Tunnel(_), OriginKey::Outer(mark)) => match vni_segment(tables, port, mark) {
                 Some(segment) => (receiving_port, port, segment, mark.len),
                 None => (receiving_port, port, SegmentId::NONE, 0),
             },
             (role, _) => (receiving_port, port, role.segment(), 0),
         };
-        let uniform_port = if mark == OriginKey::None { receiving_port } else { NO_PORT };
-        let row = tables.segment(segment);
-        let gateway = row.and_then(|row: &Segment| row.gateway.as_deref());
+        let uniform_port = if origin_key == OriginKey::None { receiving_port } else { NO_PORT };
+        let segment_row = tables.segment(segment);
+        let gateway = segment_row.and_then(|row: &Segment| row.gateway.as_deref());
         Self {
             id,
             port,
             segment,
             gateway,
             gateway_mac: gateway.map_or(u64::MAX, |gateway| gateway.mac.to_u64()),
-            host: row.and_then(|row| row.host.as_ref()),
-            ageing: row.map_or(0, |row| row.ageing),
-            unknown_neighbor: row.and_then(|row| row.unknown_neighbor),
-            guarded: row.is_some_and(|row| row.guarded),
-            services: row.and_then(|row| row.services.as_deref()),
+            host: segment_row.and_then(|row| row.host.as_ref()),
+            ageing: segment_row.map_or(0, |row| row.ageing),
+            unknown_neighbor: segment_row.and_then(|row| row.unknown_neighbor),
+            guarded: segment_row.is_some_and(|row| row.guarded),
+            services: segment_row.and_then(|row| row.services.as_deref()),
             sealed: port.role.seals(segment),
             outer,
             receiving_port,
-            mark,
+            origin_key,
             uniform_port,
             has_changed: false,
             has_policy: port.policy.is_some(),
@@ -135,7 +135,7 @@ impl<'t> Origin<'t> {
 
     /// The outer source address and VNI, if the packets are tunnelled.
     pub(crate) fn outer_mark(&self) -> Option<outer::Mark> {
-        match self.mark {
+        match self.origin_key {
             OriginKey::Outer(mark) => Some(mark),
             OriginKey::None | OriginKey::Vid(_) => None,
         }
@@ -169,7 +169,7 @@ impl<'t> Origin<'t> {
 
     #[inline(never)]
     fn update(&mut self, tables: &'t Tables, packet: &Packet) {
-        if self.receiving_port != packet.in_port || !self.mark.matches(packet) {
+        if self.receiving_port != packet.in_port || !self.origin_key.matches(packet) {
             self.look_up_again(tables, packet);
         }
     }
@@ -182,13 +182,13 @@ impl<'t> Origin<'t> {
 }
 
 /// The sending peer's tunnel port and the VNI's segment, if the peer is in that network.
-fn peer(tables: &Tables, mark: outer::Mark) -> Option<(PortId, SegmentId)> {
+fn peer_and_segment(tables: &Tables, mark: outer::Mark) -> Option<(PortId, SegmentId)> {
     let peer = tables.peers.find(mark.source)?;
-    Some((peer, network(tables, tables.port(peer), mark)?))
+    Some((peer, vni_segment(tables, tables.port(peer), mark)?))
 }
 
 /// The VNI's segment, if the peer is in that network.
-fn network(tables: &Tables, peer: &Port, mark: outer::Mark) -> Option<SegmentId> {
+fn vni_segment(tables: &Tables, peer: &Port, mark: outer::Mark) -> Option<SegmentId> {
     let segment = tables.vnis.find(Some(mark.vni?))?;
     peer.role.carries(segment).then_some(segment)
 }

@@ -5,7 +5,7 @@ use dataplane::wire::ethernet;
 
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
-use crate::packet::headers::at;
+use crate::packet::headers::header_mut;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 
 /// The state of a packet before its last NAT rewrite.
@@ -24,7 +24,7 @@ pub fn restore(state: &mut WorkerState, from: &Origin<'_>, packet: &mut Packet) 
         && let Some(ends) = Ends::read(packet.data(), &headers)
     {
         rewrite(packet, &headers, &ends, &old);
-        if let Some(header) = at::<ethernet::Header>(packet, 0) {
+        if let Some(header) = header_mut::<ethernet::Header>(packet, 0) {
             *header = l2;
         }
     }

@@ -85,7 +85,7 @@ pub fn leave<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     if is_on_link(tables, from, packet) {
-        return Break(host_port::leave::<T>(state, tables, from, packet));
+        return Break(host_port::send_to_kernel::<T>(state, tables, from, packet));
     }
     let egress = Egress { port: exit.port, segment: exit.segment };
     forward::<T>(state, tables, from, egress, [exit.station, exit.next_hop], packet)
@@ -130,17 +130,17 @@ fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
 pub fn is_routed_back(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     let Some(Ends { source, .. }) = Ends::of_addresses(packet) else { return false };
     let neighbor = Neighbor { segment: from.segment, address: source.address };
-    let is_sender = |mac: MacAddr| packet.data().get(6..12) == Some(&mac.0);
+    let is_source_mac = |mac: MacAddr| packet.data().get(6..12) == Some(&mac.0);
     !matches!(from.port.role, Role::Tunnel(_))
         && (is_on_link(tables, from, packet)
             || tables.host.routes_to(from.segment, source.address)
-                && tables.neighbors.find(neighbor).is_some_and(is_sender))
+                && tables.neighbors.find(neighbor).is_some_and(is_source_mac))
 }
 
 /// Whether a packet for one of the gateway's addresses goes to the host, rather than to heddle's
 /// own stack.
 pub fn takes(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
-    let is_gateway = |Ends { destination, .. }| {
+    let is_to_gateway = |Ends { destination, .. }| {
         tables.host.route(destination.address).is_some_and(|(subnet, segment)| {
             *segment == from.segment && subnet.gateway == Some(destination.address.into())
         })
@@ -150,7 +150,7 @@ pub fn takes(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
             && is_on_link(tables, from, packet)
     };
     !is_for_own_stack(from, packet)
-        && Ends::of_addresses(packet).is_some_and(|ends| is_gateway(ends) || is_link_local(ends))
+        && Ends::of_addresses(packet).is_some_and(|ends| is_to_gateway(ends) || is_link_local(ends))
         && is_routed_back(tables, from, packet)
 }
 
@@ -165,16 +165,16 @@ fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
         let ends = Ends::read(packet.data(), &headers);
         return ends.is_some_and(|ends| is_stack_port(headers.protocol, ends.destination.port));
     }
-    if Fragment::any(packet).is_some() {
+    if Fragment::of_any_protocol(packet).is_some() {
         return false;
     }
     if let Some(error) = IcmpError::of(packet) {
         return is_stack_port(error.inner.protocol, error.quoted.source.port);
     }
-    let kind = layer4::<icmp::Header>(packet).map(|(header, _)| header.kind);
+    let icmp_type = layer4::<icmp::Header>(packet).map(|(header, _)| header.kind);
     match packet.layers.protocol {
-        protocol::ICMP => kind == Some(icmp::ECHO),
-        protocol::ICMPV6 => kind.is_none_or(|kind| kind >= 128 && kind != icmpv6::ECHO_REPLY),
+        protocol::ICMP => icmp_type == Some(icmp::ECHO),
+        protocol::ICMPV6 => icmp_type.is_none_or(|kind| kind >= 128 && kind != icmpv6::ECHO_REPLY),
         _ => false,
     }
 }

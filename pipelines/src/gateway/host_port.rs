@@ -12,7 +12,7 @@ use dataplane::ids::MacAddr;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 
-use crate::bridge::host_port::leave;
+use crate::bridge::host_port::send_to_kernel;
 use crate::bridge::{self, neighbor};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -29,7 +29,7 @@ use crate::tables::{Role, Tables};
 
 /// Handles frames from a host's kernel, and a peer's replies to them. Other frames continue.
 #[inline(always)]
-pub(crate) fn enter<T: Trace>(
+pub(crate) fn handle_kernel_frame<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -61,7 +61,7 @@ fn dispatch<T: Trace>(
             if to.bars.is_host_port() {
                 return Break(Verdict::Drop(drops::HAIRPIN));
             }
-            return_path::request::<T>(state, tables, from, peer, packet)?;
+            return_path::track_request::<T>(state, tables, from, peer, packet)?;
             Break(Verdict::Forward(egress))
         }
         Some(_) if !is_from_kernel && addresses.source != RELAY_MAC.to_u64() => {
@@ -70,7 +70,7 @@ fn dispatch<T: Trace>(
             }
             let addresses = set_gateway_mac(from, addresses, packet);
             nat::translate::<T>(state, tables, from, addresses, packet)?;
-            Break(leave::<T>(state, tables, from, packet))
+            Break(send_to_kernel::<T>(state, tables, from, packet))
         }
         _ => Continue(()),
     }
@@ -85,28 +85,28 @@ fn forward_from_kernel<T: Trace>(
 ) -> Step {
     answer_for_vip::<T>(state, from, packet)?;
     neighbor::answer::<T>(state, tables, from, addresses, packet)?;
-    let mut client = None;
+    let mut client_mac = None;
     if [RELAY_MAC.to_u64(), from.gateway_mac].contains(&addresses.destination) {
         addresses = set_gateway_mac(from, addresses, packet);
-        via_kernel::enter_at_vip::<T>(state, tables, from, packet)?;
+        via_kernel::balance_at_vip::<T>(state, tables, from, packet)?;
     } else if let Some(mac) = dnat_client_mac(tables, from, packet) {
-        client = Some(mac);
-        return_path::request::<T>(state, tables, from, Entry::Local, packet)?;
+        client_mac = Some(mac);
+        return_path::track_request::<T>(state, tables, from, Entry::Local, packet)?;
     } else if is_from_gateway_to_local(tables, from, packet)
         && return_path::source_port_may_clash(state, from, packet)
     {
-        return_path::request::<T>(state, tables, from, Entry::Gateway, packet)?;
+        return_path::track_request::<T>(state, tables, from, Entry::Gateway, packet)?;
     }
     via_kernel::end_superseded_connection(state, tables, from, packet);
     addresses = nat::translate::<T>(state, tables, from, addresses, packet)?;
     if addresses.destination == from.gateway_mac {
-        reject::refuse_flow::<T>(state, tables, from, packet)?;
+        reject::reject_unserved::<T>(state, tables, from, packet)?;
         return super::answer::<T>(state, tables, from, addresses, packet);
     }
     let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     if matches!(to.role, Role::Tunnel(_)) {
-        match client {
+        match client_mac {
             // With the client's source MAC address, the peer treats the packet as one that the client has sent directly.
             Some(mac) => set_macs(packet, [mac, MacAddr::from_u64(addresses.destination)]),
             None if !spans_hosts(tables, from) => return Break(Verdict::Drop(drops::NO_ROUTE)),
@@ -153,12 +153,12 @@ fn answer_for_vip<T: Trace>(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
-    let target = neighbor::target(packet);
-    if !target.zip(from.services).is_some_and(|(target, services)| services.listens_at(target)) {
+    let target = neighbor::target_address(packet);
+    if !target.zip(from.services).is_some_and(|(target, services)| services.is_vip(target)) {
         return Continue(());
     }
     let kind = packet.layers.kind;
-    if neighbor::reply(RELAY_MAC, packet).is_none() {
+    if neighbor::rewrite_to_reply(RELAY_MAC, packet).is_none() {
         return Break(Verdict::Drop(drops::MALFORMED));
     }
     state.tell::<T>(|| TraceEvent::Answered(kind));

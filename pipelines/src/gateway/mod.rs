@@ -27,7 +27,7 @@ use crate::nat::{snat, via_kernel};
 use crate::observe::trace::TraceEvent;
 use crate::packet::fragment::Fragment;
 use crate::packet::headers::{
-    HOP_LIMIT, address_to_sender, at, has_bad_ipv4_header, layer3, layer4,
+    HOP_LIMIT, address_to_sender, has_bad_ipv4_header, header_mut, layer3, layer4,
 };
 use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::snat::SnatAddress;
@@ -55,7 +55,7 @@ pub fn answer<T: Trace>(
     if is_for_gateway && has_bad_checksum(gateway, packet) {
         return Break(Verdict::Drop(drops::BAD_CHECKSUM));
     }
-    if reply(gateway, packet).is_some() {
+    if rewrite_to_reply(gateway, packet).is_some() {
         let kind = packet.layers.kind;
         state.tell::<T>(|| TraceEvent::Answered(kind));
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
@@ -104,7 +104,7 @@ fn receive<T: Trace>(
     let (is_ip, exit) = (packet.layers.kind != Kind::Arp, tables.exit.as_deref());
     let is_from_host = exit.is_some_and(|exit| exit.segment == from.segment);
     if is_neighbor_reply(packet) && tables.host_port(from.segment).is_some() {
-        return Break(bridge::host_port::leave::<T>(state, tables, from, packet));
+        return Break(bridge::host_port::send_to_kernel::<T>(state, tables, from, packet));
     }
     if gateway.owns(address) {
         if is_from_host {
@@ -165,7 +165,7 @@ fn is_dns_query(packet: &Packet) -> bool {
 }
 
 /// Rewrites a request to the gateway into its reply. Returns `None`, and changes nothing, for any other packet.
-fn reply(gateway: &Identity, packet: &mut Packet) -> Option<()> {
+fn rewrite_to_reply(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     match packet.layers.kind {
         Kind::Arp => reply_arp(gateway, packet),
         Kind::Ipv4 => reply_echo(gateway, packet),
@@ -198,14 +198,14 @@ fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
         return None;
     }
     let (l3, l4) = (packet.layers.l3, packet.layers.l4);
-    let header: &mut ipv4::Header = at(packet, l3)?;
+    let header: &mut ipv4::Header = header_mut(packet, l3)?;
     (header.source_address, header.destination_address) =
         (header.destination_address, header.source_address);
     header.time_to_live = HOP_LIMIT;
     let bytes = packet.data_mut().get_mut(usize::from(l3)..usize::from(l4))?;
     ipv4::fill_checksum(bytes);
     let is_partial = packet.offload.checksum == Checksum::Partial;
-    let echo: &mut icmp::Header = at(packet, l4)?;
+    let echo: &mut icmp::Header = header_mut(packet, l4)?;
     set_icmp_type(&mut echo.kind, icmp::ECHO_REPLY, &mut echo.checksum, is_partial);
     address_to_sender(gateway.mac, packet)
 }
@@ -214,14 +214,14 @@ fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
 fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let (l3, l4) = (packet.layers.l3, packet.layers.l4);
     let is_partial = packet.offload.checksum == Checksum::Partial;
-    let header: &mut ipv6::Header = at(packet, l3)?;
+    let header: &mut ipv6::Header = header_mut(packet, l3)?;
     if !gateway.v6.contains(&header.destination()) {
         return None;
     }
     (header.source_address, header.destination_address) =
         (header.destination_address, header.source_address);
     header.hop_limit = HOP_LIMIT;
-    let echo: &mut icmpv6::Header = at(packet, l4)?;
+    let echo: &mut icmpv6::Header = header_mut(packet, l4)?;
     set_icmp_type(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, is_partial);
     address_to_sender(gateway.mac, packet)
 }
@@ -229,18 +229,18 @@ fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
 /// Answers an IPv6 echo request fragment by fragment, since the host stack does not reassemble IPv6. Later
 /// fragments of other ICMPv6 messages return too; without their first one the sender discards them.
 fn reply_fragment(gateway: &Identity, packet: &mut Packet) -> Option<()> {
-    let headers = Fragment::any(packet)?.headers;
+    let headers = Fragment::of_any_protocol(packet)?.headers;
     if (headers.kind, headers.protocol) != (Kind::Ipv6, protocol::ICMPV6) {
         return None;
     }
     if let Some(l4) = headers.l4 {
-        let echo: &mut icmpv6::Header = at(packet, u8::try_from(l4).ok()?)?;
+        let echo: &mut icmpv6::Header = header_mut(packet, u8::try_from(l4).ok()?)?;
         if echo.kind != icmpv6::ECHO_REQUEST {
             return None;
         }
         set_icmp_type(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, false);
     }
-    let header: &mut ipv6::Header = at(packet, u8::try_from(headers.l3).ok()?)?;
+    let header: &mut ipv6::Header = header_mut(packet, u8::try_from(headers.l3).ok()?)?;
     (header.source_address, header.destination_address) =
         (header.destination_address, header.source_address);
     header.hop_limit = HOP_LIMIT;

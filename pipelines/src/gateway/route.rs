@@ -16,8 +16,8 @@ use crate::icmp::{error, too_big};
 use crate::nat::published::locate;
 use crate::nat::snat;
 use crate::observe::trace::TraceEvent;
-use crate::packet::address::is_routed;
-use crate::packet::headers::{at, decrement_ttl, layer3};
+use crate::packet::address::is_routable;
+use crate::packet::headers::{decrement_ttl, header_mut, layer3};
 use crate::packet::icmp_error::IcmpCause;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables};
@@ -33,10 +33,10 @@ pub fn pass<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
-    let Some((routes, sender)) = routes.zip(sender(from, packet)) else {
+    let Some((routes, sender)) = routes.zip(routable_source(from, packet)) else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     };
-    if !(is_routed(sender) && is_routed(destination)) {
+    if !(is_routable(sender) && is_routable(destination)) {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
     let send_icmp_error = |state: &mut WorkerState, cause, packet: &mut Packet| {
@@ -54,7 +54,7 @@ pub fn pass<T: Trace>(
         }
         None => match tables.exit.as_deref().filter(|exit| routes.lead_out && exit.has_egress()) {
             Some(exit) if host::is_routed_back(tables, from, packet) => {
-                snat::leave_if_needed::<T>(state, tables, from, exit, packet)?;
+                snat::snat_if_needed::<T>(state, tables, from, exit, packet)?;
                 host::leave::<T>(state, tables, from, exit, packet)
             }
             Some(exit) => snat::leave::<T>(state, tables, from, exit, packet),
@@ -64,7 +64,7 @@ pub fn pass<T: Trace>(
 }
 
 /// The packet's source IP address; `None` if it must not be routed: it is from a peer, which routes its own packets, or is VLAN-tagged.
-fn sender(from: &Origin<'_>, packet: &Packet) -> Option<IpAddr> {
+fn routable_source(from: &Origin<'_>, packet: &Packet) -> Option<IpAddr> {
     if matches!(from.port.role, Role::Tunnel(_)) || !packet.layers.are_plain() {
         return None;
     }
@@ -93,7 +93,7 @@ fn forward_routed<T: Trace>(
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     state.tell::<T>(|| TraceEvent::Routed(mac));
     decrement_ttl(packet);
-    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+    if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         l2.destination = mac;
         // Peers accept only the sending endpoint's own source MAC address.
         if !matches!(to.role, Role::Tunnel(_)) {

@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::context::origin::Origin;
 use crate::packet::address::Address;
-use crate::packet::headers::{HOP_LIMIT, at, layer3, layer4};
+use crate::packet::headers::{HOP_LIMIT, header_mut, layer3, layer4};
 use crate::packet::icmp_error::IcmpCause;
 use crate::tables::published::Frontend;
 use crate::tables::{Identity, Role};
@@ -42,7 +42,7 @@ fn error_v4(
     if !may_be_answered_v4(ip, packet) {
         return None;
     }
-    let gateway_address = gateway(from).and_then(|gateway| gateway.v4.first());
+    let gateway_address = usable_gateway(from).and_then(|gateway| gateway.v4.first());
     let source = match source {
         Some(IpAddr::V4(source)) => source,
         _ => gateway_address.copied().unwrap_or(ip.destination()),
@@ -54,8 +54,8 @@ fn error_v4(
     let start = usize::from(packet.layers.l3);
     ipv4::fill_checksum(packet.data_mut().get_mut(start..start + ipv4::HEADER_LEN)?);
     let sum = Sum::of(packet.data().get(start + ipv4::HEADER_LEN..)?).checksum();
-    at::<ErrorV4>(packet, packet.layers.l3)?.icmp.checksum = sum;
-    finish(packet, ipv4::HEADER_LEN, protocol::ICMP)
+    header_mut::<ErrorV4>(packet, packet.layers.l3)?.icmp.checksum = sum;
+    finish_reply(packet, ipv4::HEADER_LEN, protocol::ICMP)
 }
 
 fn error_v6(
@@ -66,13 +66,13 @@ fn error_v6(
 ) -> Option<()> {
     let (ip, _) = layer3::<ipv6::Header>(packet)?;
     let (sender, payload) = (ip.source(), ip.payload_length.get());
-    let length = payload.saturating_add(IPV6_HEADER_LEN);
+    let packet_len = payload.saturating_add(IPV6_HEADER_LEN);
     if !may_be_answered_v6(ip, packet) {
         return None;
     }
     // Choose a source address of the sender's scope: link-local or global.
     let is_link_local = sender.is_unicast_link_local();
-    let gateway_address = gateway(from).and_then(|gateway| {
+    let gateway_address = usable_gateway(from).and_then(|gateway| {
         gateway.v6.iter().find(|address| address.is_unicast_link_local() == is_link_local)
     });
     let source = match source {
@@ -80,22 +80,22 @@ fn error_v6(
         _ => gateway_address.copied().unwrap_or(ip.destination()),
     };
     let max_quote_len = from.port.mtu.bytes().min(MAX_LEN_V6).checked_sub(ERROR_V6_LEN)?;
-    let quote_len = length.min(max_quote_len);
+    let quote_len = packet_len.min(max_quote_len);
     let headers: &mut ErrorV6 = insert_headers(packet, quote_len)?;
     *headers = ErrorV6::new(source, sender, cause, quote_len);
     let start = usize::from(packet.layers.l3) + ipv6::HEADER_LEN;
-    let message = Sum::of(packet.data().get(start..)?);
-    let headers: &mut ErrorV6 = at(packet, packet.layers.l3)?;
+    let message_sum = Sum::of(packet.data().get(start..)?);
+    let headers: &mut ErrorV6 = header_mut(packet, packet.layers.l3)?;
     let (ip, length) = (&headers.ip, u32::from(headers.ip.payload_length.get()));
-    let pseudo =
+    let pseudo_sum =
         checksum::pseudo_v6(&ip.source_address, &ip.destination_address, protocol::ICMPV6, length);
-    headers.icmp.checksum = pseudo.combine(message).checksum();
-    finish(packet, ipv6::HEADER_LEN, protocol::ICMPV6)
+    headers.icmp.checksum = pseudo_sum.combine(message_sum).checksum();
+    finish_reply(packet, ipv6::HEADER_LEN, protocol::ICMPV6)
 }
 
 /// The gateway's addresses, if one of them may be the source of the ICMP error. An error for a sender on another host uses the original
 /// destination instead, since that host accepts only endpoints' addresses.
-fn gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
+fn usable_gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
     // Peers and the host's kernel own the gateway's address too, and a kernel discards packets from its own address.
     let sender_has_gateway_address =
         matches!(from.port.role, Role::Tunnel(_)) || from.port.bars.is_host_port();
@@ -107,10 +107,10 @@ fn gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
 fn may_be_answered_v4(ip: &ipv4::Header, packet: &Packet) -> bool {
     // 224 and above are multicast, class E and broadcast.
     let is_unicast = |address: Ipv4Addr| address.octets()[0] < 224;
-    let is_published = || Frontend::slot_of(Address::v4(ip.destination_address)).is_some();
+    let is_dnat_target = || Frontend::slot_of(Address::v4(ip.destination_address)).is_some();
     let sender = ip.source();
     is_unicast(sender)
-        && (is_unicast(ip.destination()) || is_published())
+        && (is_unicast(ip.destination()) || is_dnat_target())
         && sender.octets()[0] != 0
         && !sender.is_loopback()
         && ip.fragment_offset_bytes() == 0
@@ -170,18 +170,18 @@ where
     H: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
 {
     let (l3, quote_len) = (usize::from(packet.layers.l3), usize::from(quote_len));
-    let length = size_of::<H>() + l3 + quote_len.min(packet.len().checked_sub(l3)?);
+    let new_len = size_of::<H>() + l3 + quote_len.min(packet.len().checked_sub(l3)?);
     packet.push_front(u16::try_from(size_of::<H>()).ok()?)?;
     packet.data_mut().copy_within(size_of::<H>()..size_of::<H>() + l3, 0);
-    packet.set_len(length).then_some(())?;
-    at(packet, packet.layers.l3)
+    packet.set_len(new_len).then_some(())?;
+    header_mut(packet, packet.layers.l3)
 }
 
 /// Swaps the MAC addresses, and updates the packet's layers and offload state.
-pub(crate) fn finish(packet: &mut Packet, header: usize, protocol: u8) -> Option<()> {
-    let l2: &mut ethernet::Header = at(packet, 0)?;
+pub(crate) fn finish_reply(packet: &mut Packet, ip_header_len: usize, protocol: u8) -> Option<()> {
+    let l2: &mut ethernet::Header = header_mut(packet, 0)?;
     (l2.source, l2.destination) = (l2.destination, l2.source);
-    packet.layers.l4 = packet.layers.l3.checked_add(u8::try_from(header).ok()?)?;
+    packet.layers.l4 = packet.layers.l3.checked_add(u8::try_from(ip_header_len).ok()?)?;
     packet.layers.protocol = protocol;
     packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
     Some(())
@@ -222,7 +222,7 @@ const ERROR_TOS: u8 = 0xc0;
 impl ErrorV4 {
     /// Builds the headers with zero checksums.
     fn new(source: Ipv4Addr, destination: Ipv4Addr, cause: IcmpCause, quote_len: u16) -> Self {
-        let (kind, code) = cause.v4();
+        let (kind, code) = cause.type_code_v4();
         Self {
             ip: ipv4::Header {
                 version_ihl: 0x45,
@@ -245,7 +245,7 @@ impl ErrorV4 {
 impl ErrorV6 {
     /// Builds the headers with a zero checksum.
     fn new(source: Ipv6Addr, destination: Ipv6Addr, cause: IcmpCause, quote_len: u16) -> Self {
-        let (kind, code) = cause.v6();
+        let (kind, code) = cause.type_code_v6();
         Self {
             ip: ipv6::Header {
                 version_class_flow: (6 << 28).into(),

@@ -5,8 +5,8 @@ use dataplane::wire::checksum::{self, Sum};
 use dataplane::wire::{ipv4, ipv6, protocol, tcp};
 use zerocopy::FromBytes;
 
-use crate::icmp::error::finish;
-use crate::packet::headers::{HOP_LIMIT, at};
+use crate::icmp::error::finish_reply;
+use crate::packet::headers::{HOP_LIMIT, header_mut};
 use crate::packet::rewrite::Headers;
 
 /// Rewrites a TCP segment into a RST for its sender. Returns `None`, and changes nothing, if it is itself a RST or is
@@ -16,19 +16,19 @@ pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
     let l3 = packet.layers.l3;
     // The RST is built in place, since the original headers are at least as long as its own.
     let (length, pseudo) = match headers.kind {
-        Kind::Ipv4 => reverse_ipv4(at(packet, l3)?),
-        _ => reverse_ipv6(at(packet, l3)?),
+        Kind::Ipv4 => reverse_ipv4(header_mut(packet, l3)?),
+        _ => reverse_ipv6(header_mut(packet, l3)?),
     };
     let (ip, l4) = (usize::from(l3), usize::from(l3) + length);
     packet.set_len(l4 + tcp::HEADER_LEN).then_some(())?;
     if headers.kind == Kind::Ipv4 {
         ipv4::fill_checksum(packet.data_mut().get_mut(ip..l4)?);
     }
-    let header: &mut tcp::Header = at(packet, u8::try_from(l4).ok()?)?;
+    let header: &mut tcp::Header = header_mut(packet, u8::try_from(l4).ok()?)?;
     *header = reset;
     let sum = pseudo.combine(Sum::of(packet.data().get(l4..)?)).checksum();
-    at::<tcp::Header>(packet, u8::try_from(l4).ok()?)?.checksum = sum;
-    finish(packet, length, protocol::TCP)
+    header_mut::<tcp::Header>(packet, u8::try_from(l4).ok()?)?.checksum = sum;
+    finish_reply(packet, length, protocol::TCP)
 }
 
 /// The RST's header, without its checksum. Its sequence number is the segment's acknowledgment number. If the segment
@@ -40,12 +40,12 @@ fn reset_header(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
         return None;
     }
     let payload_len = ip_packet_end(frame, headers)?.checked_sub(l4 + segment.length()?)?;
-    let flags = [tcp::SYN, tcp::FIN].map(|flag| u32::from(segment.has(flag)));
-    let length = u32::try_from(payload_len).ok()? + flags.iter().sum::<u32>();
+    let syn_fin_lens = [tcp::SYN, tcp::FIN].map(|flag| u32::from(segment.has(flag)));
+    let sequence_len = u32::try_from(payload_len).ok()? + syn_fin_lens.iter().sum::<u32>();
     let (sequence_number, acknowledgment_number, flags) = if segment.has(tcp::ACK) {
         (segment.acknowledgment_number, 0.into(), tcp::RST)
     } else {
-        let next_sequence = segment.sequence_number.get().wrapping_add(length);
+        let next_sequence = segment.sequence_number.get().wrapping_add(sequence_len);
         (0.into(), next_sequence.into(), tcp::RST | tcp::ACK)
     };
     Some(tcp::Header {

@@ -7,7 +7,7 @@ use dataplane::wire::{ethernet, ipv4, ipv6, protocol};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The length of the UDP and VXLAN headers at the start of the plaintext.
-pub(super) const TUNNEL_LEN: u16 = 16;
+pub(super) const UDP_VXLAN_LEN: u16 = 16;
 
 /// Ethernet and IP headers, which give the length and protocol of the payload.
 pub(crate) trait OuterHeaders:
@@ -18,19 +18,19 @@ pub(crate) trait OuterHeaders:
     const LEN: u16;
 
     /// The ESP next-header value of this IP version, for tunnel mode.
-    const IP: u8;
+    const TUNNEL_PROTOCOL: u8;
 
     /// The protocol and length of the IP payload; `None` for a fragment or a packet that is not for `address`.
-    fn payload(&self, address: &Self::Address) -> Option<(u8, usize)>;
+    fn protocol_and_len(&self, address: &Self::Address) -> Option<(u8, usize)>;
 
     /// Sets the protocol and length of the IP payload, and keeps the header checksum valid. `None` if the length
     /// exceeds an IP packet's.
     fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()>;
 
-    fn class(&self) -> u8;
+    fn traffic_class(&self) -> u8;
 
     /// The sum of the pseudo-header for a UDP datagram of this length.
-    fn pseudo(&self, datagram: u16) -> Sum;
+    fn pseudo_sum(&self, udp_len: u16) -> Sum;
 }
 
 /// Ethernet and IPv4 headers: 34 bytes.
@@ -55,10 +55,10 @@ impl OuterHeaders for V4 {
     type Address = [u8; 4];
 
     const LEN: u16 = 34;
-    const IP: u8 = protocol::IPV4;
+    const TUNNEL_PROTOCOL: u8 = protocol::IPV4;
 
     #[inline(always)]
-    fn payload(&self, address: &Self::Address) -> Option<(u8, usize)> {
+    fn protocol_and_len(&self, address: &Self::Address) -> Option<(u8, usize)> {
         let is_for_this_host = self.ethernet.ethertype == ethernet::IPV4
             && self.ip.version_ihl == 0x45
             && !self.ip.is_fragment()
@@ -80,11 +80,11 @@ impl OuterHeaders for V4 {
         Some(())
     }
 
-    fn class(&self) -> u8 {
+    fn traffic_class(&self) -> u8 {
         self.ip.type_of_service
     }
 
-    fn pseudo(&self, datagram: u16) -> Sum {
+    fn pseudo_sum(&self, datagram: u16) -> Sum {
         let (source, destination) = (self.ip.source_address, self.ip.destination_address);
         checksum::pseudo_v4(source, destination, protocol::UDP, datagram)
     }
@@ -94,10 +94,10 @@ impl OuterHeaders for V6 {
     type Address = [u8; 16];
 
     const LEN: u16 = 54;
-    const IP: u8 = protocol::IPV6;
+    const TUNNEL_PROTOCOL: u8 = protocol::IPV6;
 
     #[inline(always)]
-    fn payload(&self, address: &Self::Address) -> Option<(u8, usize)> {
+    fn protocol_and_len(&self, address: &Self::Address) -> Option<(u8, usize)> {
         let is_for_this_host = self.ethernet.ethertype == ethernet::IPV6
             && self.ip.is_version_6()
             && self.ip.destination_address == *address;
@@ -111,18 +111,18 @@ impl OuterHeaders for V6 {
         Some(())
     }
 
-    fn class(&self) -> u8 {
+    fn traffic_class(&self) -> u8 {
         self.ip.class()
     }
 
-    fn pseudo(&self, datagram: u16) -> Sum {
+    fn pseudo_sum(&self, datagram: u16) -> Sum {
         let (source, destination) = (&self.ip.source_address, &self.ip.destination_address);
         checksum::pseudo_v6(source, destination, protocol::UDP, datagram.into())
     }
 }
 
 /// The range of the UDP datagram in an IPv4 packet; `None` if it has options or no complete datagram.
-pub(crate) fn datagram_v4(packet: &[u8]) -> Option<Range<usize>> {
+pub(crate) fn udp_range_v4(packet: &[u8]) -> Option<Range<usize>> {
     let (ip, rest) = ipv4::Header::ref_from_prefix(packet).ok()?;
     let udp_len = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
     let is_udp = ip.version_ihl == 0x45 && !ip.is_fragment() && ip.protocol == protocol::UDP;
@@ -130,7 +130,7 @@ pub(crate) fn datagram_v4(packet: &[u8]) -> Option<Range<usize>> {
 }
 
 /// The range of the UDP datagram in an IPv6 packet; `None` if it has extension headers.
-pub(crate) fn datagram_v6(packet: &[u8]) -> Option<Range<usize>> {
+pub(crate) fn udp_range_v6(packet: &[u8]) -> Option<Range<usize>> {
     let (ip, rest) = ipv6::Header::ref_from_prefix(packet).ok()?;
     let udp_len = usize::from(ip.payload_length.get());
     let is_udp = ip.is_version_6() && ip.next_header == protocol::UDP;

@@ -30,12 +30,12 @@ pub(super) const DECRYPTED: Offload = Offload { checksum: Checksum::Verified, ..
 #[inline(always)]
 pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Packet) -> Step {
     let Role::Underlay(underlay) = &tables.port(packet.in_port).role else { return Continue(()) };
-    let Some(offsets) = locate(underlay.address, packet) else { return Continue(()) };
+    let Some(offsets) = locate_esp(underlay.address, packet) else { return Continue(()) };
     if T::ON {
         packet.layers = parse(packet.data());
         let esp_bytes = packet.data().get(offsets.esp.clone()).unwrap_or_default();
-        let from = find_sa(tables, esp_bytes).map_or(packet.in_port, |sa| sa.peer);
-        state.watched::<T>(|observers, now| observers.enter(packet, from, now));
+        let ingress_port = find_sa(tables, esp_bytes).map_or(packet.in_port, |sa| sa.peer);
+        state.watched::<T>(|observers, now| observers.enter(packet, ingress_port, now));
     }
     match decrypt_at(tables, state.worker, &offsets, packet) {
         Ok(peer) => {
@@ -50,14 +50,14 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
 }
 
 pub(crate) fn is_esp(address: IpAddr, packet: &Packet) -> bool {
-    locate(address, packet).is_some()
+    locate_esp(address, packet).is_some()
 }
 
 #[inline(always)]
-fn locate(address: IpAddr, packet: &Packet) -> Option<EspOffsets> {
+fn locate_esp(address: IpAddr, packet: &Packet) -> Option<EspOffsets> {
     match address {
-        IpAddr::V4(local) => find::<V4>(packet.data(), &local.octets()),
-        IpAddr::V6(local) => find::<V6>(packet.data(), &local.octets()),
+        IpAddr::V4(local) => parse_offsets::<V4>(packet.data(), &local.octets()),
+        IpAddr::V6(local) => parse_offsets::<V6>(packet.data(), &local.octets()),
     }
 }
 
@@ -69,9 +69,9 @@ struct EspOffsets {
 }
 
 #[inline(always)]
-fn find<C: OuterHeaders>(frame: &[u8], local: &C::Address) -> Option<EspOffsets> {
+fn parse_offsets<C: OuterHeaders>(frame: &[u8], local: &C::Address) -> Option<EspOffsets> {
     let (headers, rest) = C::ref_from_prefix(frame).ok()?;
-    let (protocol, payload_len) = headers.payload(local)?;
+    let (protocol, payload_len) = headers.protocol_and_len(local)?;
     let start = usize::from(C::LEN);
     let udp_len = match protocol {
         protocol::ESP => 0,
@@ -102,8 +102,8 @@ fn decrypt_at(
     let esp_bytes = packet.data_mut().get_mut(offsets.esp.clone()).ok_or(malformed)?;
     let sa = find_sa(tables, esp_bytes).map_err(Verdict::Drop)?;
     sa.claim(worker).map_err(Verdict::Handoff)?;
-    let datagram = decrypt_claimed(sa, esp_bytes).map_err(Verdict::Drop)?;
-    strip_esp(packet, offsets, datagram).ok_or(malformed)?;
+    let udp_range = decrypt_claimed(sa, esp_bytes).map_err(Verdict::Drop)?;
+    strip_esp(packet, offsets, udp_range).ok_or(malformed)?;
     packet.in_port = sa.peer;
     packet.offload = DECRYPTED;
     Ok(sa.peer)
@@ -135,21 +135,21 @@ fn decrypt(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     let malformed = drops::MALFORMED_ESP;
     let (header, rest) = esp::Header::mut_from_prefix(esp_bytes).map_err(|_| malformed)?;
     let (text, icv) = rest.split_last_chunk_mut::<{ esp::ICV_LEN }>().ok_or(malformed)?;
-    let number = sa.number(header.sequence_number.get())?;
-    let aad = Aad::new(sa.spi, number, sa.extended);
+    let sequence = sa.check_sequence(header.sequence_number.get())?;
+    let aad = Aad::new(sa.spi, sequence, sa.extended);
     let iv = header.initialization_vector.to_bytes();
     let result = sa.key().open(iv, aad.bytes(), text, icv);
-    result.map_err(|_| sa.icv_failure_reason(number))?;
-    sa.accept(number, text.len())?;
+    result.map_err(|_| sa.icv_failure_reason(sequence))?;
+    sa.accept(sequence, text.len())?;
     let [payload @ .., pad_length, next_header] = text else { return Err(malformed) };
     let payload_len = payload.len().checked_sub((*pad_length).into()).ok_or(malformed)?;
-    let datagram = match *next_header {
+    let udp_range = match *next_header {
         protocol::UDP => Some(0..payload_len),
-        protocol::IPV4 => carrier::datagram_v4(&payload[..payload_len]),
-        protocol::IPV6 => carrier::datagram_v6(&payload[..payload_len]),
+        protocol::IPV4 => carrier::udp_range_v4(&payload[..payload_len]),
+        protocol::IPV6 => carrier::udp_range_v6(&payload[..payload_len]),
         _ => None,
     };
-    datagram.ok_or(malformed)
+    udp_range.ok_or(malformed)
 }
 
 /// Strips ESP, which leaves the Ethernet and IP headers followed by the datagram.

@@ -18,14 +18,14 @@ use dataplane::wire::layers::Layers;
 use dataplane::wire::{esp, ipv4, protocol, udp};
 use zerocopy::FromBytes;
 
-use super::carrier::{OuterHeaders, TUNNEL_LEN, V4, V6};
+use super::carrier::{OuterHeaders, UDP_VXLAN_LEN, V4, V6};
 use super::open::{DECRYPTED, decrypt_claimed, find_sa, is_esp, open};
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::tables::{Role, Tables};
 
 /// The longest merged frame that fits into the outer IP packet.
-const MAX_MERGED_LEN: usize = u16::MAX as usize - ipv4::HEADER_LEN - TUNNEL_LEN as usize;
+const MAX_MERGED_LEN: usize = u16::MAX as usize - ipv4::HEADER_LEN - UDP_VXLAN_LEN as usize;
 
 /// Implements [`Pipeline::open_batches`](dataplane::pipeline::Pipeline::open_batches). Packets outside batches are decrypted here too, in
 /// arrival order; otherwise later batches could advance the anti-replay window past them.
@@ -38,14 +38,14 @@ pub(crate) fn open_batches(
     pool: &mut Pool,
     on_drop: &mut dyn FnMut(Reason),
 ) {
-    let mut output = Output { packets, pool, merge: None };
+    let mut output = Output { packets, pool, pending: None };
     drain_each(received, |mut packet| {
         match Batch::received(&packet) {
             Some(batch) if batch.headers_len == usize::from(V4::LEN) + udp::HEADER_LEN => {
-                open_batch::<V4>(state, tables, batch, &mut packet, &mut output, on_drop);
+                decrypt_batch::<V4>(state, tables, batch, &mut packet, &mut output, on_drop);
             }
             Some(batch) => {
-                open_batch::<V6>(state, tables, batch, &mut packet, &mut output, on_drop)
+                decrypt_batch::<V6>(state, tables, batch, &mut packet, &mut output, on_drop)
             }
             None => match open::<Untraced>(state, tables, &mut packet) {
                 Break(Verdict::Drop(reason)) => on_drop(reason),
@@ -59,7 +59,7 @@ pub(crate) fn open_batches(
 
 /// Decrypts the datagrams of one batch into `output`. Those whose SA is unknown or owned by another worker stay encrypted, so that [`open`]
 /// drops them or hands them off.
-fn open_batch<C: OuterHeaders>(
+fn decrypt_batch<C: OuterHeaders>(
     state: &WorkerState,
     tables: &Tables,
     batch: Batch,
@@ -92,7 +92,7 @@ fn open_batch<C: OuterHeaders>(
 struct Output<'o> {
     packets: &'o mut Vec<Packet>,
     pool: &'o mut Pool,
-    merge: Option<MergedPacket>,
+    pending: Option<MergedPacket>,
 }
 
 /// A VXLAN packet that is being built by coalescing TCP segments (GRO).
@@ -100,7 +100,7 @@ struct MergedPacket {
     packet: Packet,
     outer_len: u16,
     tunnel: TunnelKey,
-    run: Run,
+    tcp_run: Run,
 }
 
 /// The outer header fields that must be equal for TCP segments to be merged.
@@ -128,7 +128,7 @@ impl Output<'_> {
     ) -> Result<(), Reason> {
         let len = usize::from(C::LEN) + udp.len() + esp_bytes.len();
         let mut packet = Packet::with_room(self.pool, in_port, len)?;
-        fill(&mut packet, outer, &[udp, esp_bytes]);
+        write_datagram(&mut packet, outer, &[udp, esp_bytes]);
         set_outer_lengths::<C>(&mut packet);
         self.push(packet);
         Ok(())
@@ -142,31 +142,31 @@ impl Output<'_> {
         outer: C,
         datagram: &[u8],
     ) -> Result<(), Reason> {
-        let parts = split_tunnel(peer, outer.class(), datagram);
-        if let (Some(merge), Some((tunnel, frame))) = (&mut self.merge, parts)
+        let key_and_frame = split_vxlan(peer, outer.traffic_class(), datagram);
+        if let (Some(merge), Some((tunnel, frame))) = (&mut self.pending, key_and_frame)
             && merge.tunnel == tunnel
             && merge
-                .run
+                .tcp_run
                 .append(frame, &mut merge.packet.room()[merge.outer_len.into()..][..MAX_MERGED_LEN])
         {
             return Ok(());
         }
         self.finish_merge();
-        let start = parts.and_then(|(tunnel, frame)| {
+        let new_merge = key_and_frame.and_then(|(tunnel, frame)| {
             Some((tunnel, start_tcp_run(frame)?, self.pool.take(Size::Run)?))
         });
-        let (mut packet, run) = match start {
+        let (mut packet, run) = match new_merge {
             Some((tunnel, run, slot)) => (Packet::new(slot, peer), Some((tunnel, run))),
             None => {
                 (Packet::with_room(self.pool, peer, usize::from(C::LEN) + datagram.len())?, None)
             }
         };
-        fill(&mut packet, outer, &[datagram]);
+        write_datagram(&mut packet, outer, &[datagram]);
         packet.offload = DECRYPTED;
-        let outer_len = C::LEN + TUNNEL_LEN;
+        let outer_len = C::LEN + UDP_VXLAN_LEN;
         match run {
-            Some((tunnel, run)) => {
-                self.merge = Some(MergedPacket { packet, outer_len, tunnel, run })
+            Some((tunnel, tcp_run)) => {
+                self.pending = Some(MergedPacket { packet, outer_len, tunnel, tcp_run })
             }
             None => self.packets.push(packet),
         }
@@ -175,15 +175,15 @@ impl Output<'_> {
 
     /// Outputs the pending coalesced packet with the offload state of its inner packet, as a kernel VXLAN device does.
     fn finish_merge(&mut self) {
-        let Some(MergedPacket { mut packet, outer_len, run, .. }) = self.merge.take() else {
+        let Some(MergedPacket { mut packet, outer_len, tcp_run, .. }) = self.pending.take() else {
             return;
         };
-        let inner = usize::from(outer_len);
-        let fits = packet.set_len(inner + run.frame_len());
+        let inner_offset = usize::from(outer_len);
+        let fits = packet.set_len(inner_offset + tcp_run.frame_len());
         debug_assert!(fits, "the payloads were copied there");
-        let offload = run.finish(&mut packet.data_mut()[inner..]);
+        let offload = tcp_run.finish(&mut packet.data_mut()[inner_offset..]);
         if offload.is_super() {
-            match outer_len - TUNNEL_LEN {
+            match outer_len - UDP_VXLAN_LEN {
                 V4::LEN => set_outer_lengths::<V4>(&mut packet),
                 _ => set_outer_lengths::<V6>(&mut packet),
             };
@@ -198,7 +198,7 @@ impl Output<'_> {
 
 /// Splits a VXLAN datagram into its outer header fields and its inner frame; `None` if the UDP length field is wrong.
 #[inline(always)]
-fn split_tunnel(peer: PortId, class: u8, datagram: &[u8]) -> Option<(TunnelKey, &[u8])> {
+fn split_vxlan(peer: PortId, class: u8, datagram: &[u8]) -> Option<(TunnelKey, &[u8])> {
     let (udp, rest) = udp::Header::ref_from_prefix(datagram).ok()?;
     let (vxlan, frame) = rest.split_first_chunk()?;
     let key = TunnelKey { peer, class, headers: (*datagram.first_chunk()?, *vxlan) };
@@ -212,7 +212,7 @@ fn start_tcp_run(frame: &[u8]) -> Option<Run> {
 }
 
 /// Writes the outer headers and the parts of a UDP datagram to an empty packet that has room for them.
-fn fill<C: OuterHeaders>(packet: &mut Packet, mut outer: C, parts: &[&[u8]]) {
+fn write_datagram<C: OuterHeaders>(packet: &mut Packet, mut outer: C, parts: &[&[u8]]) {
     let is_valid = outer.set_payload(protocol::UDP, parts.iter().map(|part| part.len()).sum());
     debug_assert!(is_valid.is_some(), "it was part of an IP packet");
     for part in [outer.as_bytes()].iter().chain(parts) {

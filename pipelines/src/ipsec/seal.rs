@@ -22,8 +22,8 @@ use crate::tables::tunnels::Underlay;
 #[inline(always)]
 pub fn wrap(sa: &Outbound, underlay: &Underlay, packet: &mut Packet) -> Result<(), Reason> {
     match underlay.address {
-        IpAddr::V4(_) => wrap_in::<carrier::V4>(sa, packet),
-        IpAddr::V6(_) => wrap_in::<carrier::V6>(sa, packet),
+        IpAddr::V4(_) => add_esp_framing::<carrier::V4>(sa, packet),
+        IpAddr::V6(_) => add_esp_framing::<carrier::V6>(sa, packet),
     }
 }
 
@@ -66,7 +66,7 @@ impl Outbound {
 }
 
 #[inline(always)]
-fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Reason> {
+fn add_esp_framing<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Reason> {
     let start = usize::from(C::LEN + sa.header_len());
     let payload_len = packet.len().checked_sub(start).ok_or(BAD_OFFLOAD)?;
     // Growing the packet can fail only for an invalid length, since there is always tailroom.
@@ -75,9 +75,9 @@ fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Re
     if sa.tunnel {
         copy_ip_header::<C>(frame, start).ok_or(BAD_OFFLOAD)?;
     }
-    let next_header = if sa.tunnel { C::IP } else { protocol::UDP };
+    let next_header = if sa.tunnel { C::TUNNEL_PROTOCOL } else { protocol::UDP };
     wrap_payload(sa, frame, start, payload_len, next_header)?;
-    set_payload::<C>(sa.in_udp, frame).ok_or(BAD_OFFLOAD)
+    update_outer::<C>(sa.in_udp, frame).ok_or(BAD_OFFLOAD)
 }
 
 /// The length of a payload with its padding, the trailer and the ICV.
@@ -96,8 +96,8 @@ pub(super) fn wrap_payload(
     payload_len: usize,
     next_header: u8,
 ) -> Result<(), Reason> {
-    let text_len = encrypted_len(payload_len) - esp::ICV_LEN;
-    let (number, iv) = sa.take_number(text_len).ok_or(drops::SEQUENCE_EXHAUSTED)?;
+    let plaintext_len = encrypted_len(payload_len) - esp::ICV_LEN;
+    let (number, iv) = sa.next_sequence(plaintext_len).ok_or(drops::SEQUENCE_EXHAUSTED)?;
     let header = esp::Header {
         spi: sa.spi.to_u32().into(),
         #[expect(
@@ -141,18 +141,18 @@ fn write_header_and_trailer(
 
 /// Sets the IP header's protocol and length, and writes the UDP header if ESP is encapsulated.
 #[inline(always)]
-pub(super) fn set_payload<C: OuterHeaders>(
+pub(super) fn update_outer<C: OuterHeaders>(
     in_udp: Option<UdpEncap>,
     frame: &mut [u8],
 ) -> Option<()> {
     let (headers, rest) = C::mut_from_prefix(frame).ok()?;
     let Some(ports) = in_udp else { return headers.set_payload(protocol::ESP, rest.len()) };
     headers.set_payload(protocol::UDP, rest.len())?;
-    let length = u16::try_from(rest.len()).ok()?;
+    let udp_len = u16::try_from(rest.len()).ok()?;
     *udp::Header::mut_from_prefix(rest).ok()?.0 = udp::Header {
         source_port: ports.source_port.into(),
         destination_port: ports.destination_port.into(),
-        length: length.into(),
+        length: udp_len.into(),
         checksum: 0.into(),
     };
     Some(())
@@ -162,11 +162,11 @@ pub(super) fn set_payload<C: OuterHeaders>(
 fn encrypt_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet, checksum: bool) -> Option<()> {
     let in_udp = sa.in_udp.is_some();
     let (headers, rest) = C::mut_from_prefix(packet.data_mut()).ok()?;
-    let udp = if in_udp { udp::HEADER_LEN } else { 0 };
-    encrypt_payload(sa, rest.get_mut(udp..)?)?;
+    let udp_header_len = if in_udp { udp::HEADER_LEN } else { 0 };
+    encrypt_payload(sa, rest.get_mut(udp_header_len..)?)?;
     if in_udp && checksum {
         let (udp, esp_payload) = udp::Header::mut_from_prefix(rest).ok()?;
-        let sum = headers.pseudo(udp.length.get()).combine(Sum::of(udp.as_bytes()));
+        let sum = headers.pseudo_sum(udp.length.get()).combine(Sum::of(udp.as_bytes()));
         udp.checksum = sum.combine(Sum::of(esp_payload)).udp_checksum();
     }
     Some(())

@@ -12,7 +12,7 @@ use dataplane::wire::{esp, protocol, udp};
 use zerocopy::FromBytes;
 
 use super::carrier::{self, V4, V6};
-use super::seal::{encrypt_payload, encrypted_len, set_payload, wrap_payload};
+use super::seal::{encrypt_payload, encrypted_len, update_outer, wrap_payload};
 use crate::tables::sa::Outbound;
 use crate::tables::tunnels::Underlay;
 
@@ -20,7 +20,7 @@ use crate::tables::tunnels::Underlay;
 /// the data in the first-level cache.
 const GROUP_LEN: usize = 4;
 
-const TUNNEL_LEN: usize = carrier::TUNNEL_LEN as usize;
+const TUNNEL_LEN: usize = carrier::UDP_VXLAN_LEN as usize;
 
 /// The segments of a GSO packet from number `first` on.
 #[derive(Clone, Copy)]
@@ -49,8 +49,8 @@ pub(crate) fn seal_batch(
     batch.offload = Batch::offload(u16::try_from(stride).ok()?);
     let (headers, room) = batch.room().split_at_mut_checked(start)?;
     match underlay.address {
-        IpAddr::V4(_) => set_payload::<V4>(sa.in_udp, headers)?,
-        IpAddr::V6(_) => set_payload::<V6>(sa.in_udp, headers)?,
+        IpAddr::V4(_) => update_outer::<V4>(sa.in_udp, headers)?,
+        IpAddr::V6(_) => update_outer::<V6>(sa.in_udp, headers)?,
     }
     let (mut count, mut len) = (0, 0);
     loop {

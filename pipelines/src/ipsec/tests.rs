@@ -28,30 +28,30 @@ const UNDERLAY: PortId = PortId(8);
 const PEER: PortId = PortId(10);
 const WORKER: WorkerId = WorkerId(0);
 const SPI: u32 = 0x0123_4567;
-const PORTS: UdpEncap = UdpEncap { source_port: 50_001, destination_port: 4500 };
+const ENCAP_PORTS: UdpEncap = UdpEncap { source_port: 50_001, destination_port: 4500 };
 
 #[derive(Debug, Clone, Copy)]
 struct Params {
     cipher: Cipher,
     v6: bool,
     in_udp: bool,
-    extended: bool,
+    uses_esn: bool,
     tunnel: bool,
 }
 
 const PLAIN: Params =
-    Params { cipher: Cipher::Aes128Gcm, v6: false, in_udp: false, extended: true, tunnel: false };
+    Params { cipher: Cipher::Aes128Gcm, v6: false, in_udp: false, uses_esn: true, tunnel: false };
 
 const COMBINATIONS: usize = 48;
 
 /// One of the combinations of a cipher and the four flags.
-fn combination(number: usize) -> Params {
-    let [v6, in_udp, extended, tunnel] = [1, 2, 4, 8].map(|bit| (number / 3) & bit != 0);
-    Params { cipher: Cipher::ALL[number % 3], v6, in_udp, extended, tunnel }
+fn nth_params(number: usize) -> Params {
+    let [v6, in_udp, uses_esn, tunnel] = [1, 2, 4, 8].map(|bit| (number / 3) & bit != 0);
+    Params { cipher: Cipher::ALL[number % 3], v6, in_udp, uses_esn, tunnel }
 }
 
 fn all_pairs() -> impl Iterator<Item = (Params, SaPair)> {
-    (0..COMBINATIONS).map(combination).map(|params| (params, SaPair::new(params)))
+    (0..COMBINATIONS).map(nth_params).map(|params| (params, SaPair::new(params)))
 }
 
 /// Both ends of one SA, so that an encrypted packet can be decrypted again.
@@ -83,14 +83,14 @@ impl SaPair {
         let spi = Spi::new(SPI).unwrap();
         let mut inbound = Inbound::new(spi, key(params.cipher), PEER);
         let mut outbound = Outbound::new(spi, key(params.cipher), 67);
-        if !params.extended {
+        if !params.uses_esn {
             (inbound, outbound) = (inbound.short(), outbound.short());
         }
         if params.tunnel {
             outbound = outbound.in_tunnel();
         }
         if params.in_udp {
-            outbound = outbound.in_udp(PORTS);
+            outbound = outbound.in_udp(ENCAP_PORTS);
         }
         tables.inbound.insert(Arc::new(inbound));
         let geometry = Geometry { owners: 1, small: 8, runs: 1 };
@@ -113,12 +113,12 @@ impl SaPair {
     }
 
     /// Builds a VXLAN packet with this inner frame, and returns its cleartext and its encrypted form.
-    fn sealed(&mut self, inner: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    fn clear_and_esp(&mut self, inner: &[u8]) -> (Vec<u8>, Vec<u8>) {
         let clear = self.packet(inner, 0);
-        (self.free(clear), self.seal(inner).unwrap())
+        (self.free(clear), self.encrypt_frame(inner).unwrap())
     }
 
-    fn seal(&mut self, inner: &[u8]) -> Result<Vec<u8>, Reason> {
+    fn encrypt_frame(&mut self, inner: &[u8]) -> Result<Vec<u8>, Reason> {
         let mut packet = self.packet(inner, self.outbound.gap(&self.underlay));
         let result = wrap(&self.outbound, &self.underlay, &mut packet)
             .map(|()| encrypt(&self.outbound, &self.underlay, &mut packet));
@@ -132,7 +132,7 @@ impl SaPair {
         bytes
     }
 
-    fn open(&mut self, frame: &[u8]) -> Outcome {
+    fn decrypt(&mut self, frame: &[u8]) -> Outcome {
         let mut packet = Packet::holding(&mut self.pool, UNDERLAY, frame).unwrap();
         let step = open::<Untraced>(&mut self.state, &self.tables, &mut packet);
         let (port, checksum, bytes) = (packet.in_port, packet.offload.checksum, self.free(packet));
@@ -147,7 +147,7 @@ impl SaPair {
 
     /// Asserts that a damaged frame is not decrypted to another payload than that of `clear`.
     fn assert_not_forged(&mut self, damaged: &[u8], clear: &[u8]) {
-        if let Opened(bytes) = self.open(damaged) {
+        if let Opened(bytes) = self.decrypt(damaged) {
             assert_eq!(
                 bytes[self.ip_end()..],
                 clear[self.ip_end()..],
@@ -191,8 +191,8 @@ fn counting_bytes(len: usize) -> Vec<u8> {
 fn encrypted_packet_decrypts_to_the_original() {
     for (params, mut pair) in all_pairs() {
         for len in (0..67).chain([257, 1_434, 1_435]) {
-            let (clear, sealed) = pair.sealed(&counting_bytes(len));
-            assert_eq!(pair.open(&sealed), Opened(clear), "{params:?}, {len} bytes");
+            let (clear, sealed) = pair.clear_and_esp(&counting_bytes(len));
+            assert_eq!(pair.decrypt(&sealed), Opened(clear), "{params:?}, {len} bytes");
         }
         let (inbound, outbound) = (pair.inbound(), &pair.outbound);
         assert_eq!((inbound.packets(), inbound.top()), (70, 70));
@@ -203,8 +203,8 @@ fn encrypted_packet_decrypts_to_the_original() {
 #[test]
 fn esp_packet_has_the_layout_of_rfc_4303() {
     for (params, mut pair) in all_pairs() {
-        pair.sealed(&[]);
-        let (clear, sealed) = pair.sealed(&counting_bytes(67));
+        pair.clear_and_esp(&[]);
+        let (clear, sealed) = pair.clear_and_esp(&counting_bytes(67));
         let packet = SlicedPacket::from_ethernet(&sealed).unwrap();
         let (protocol, class) = match &packet.net {
             Some(NetSlice::Ipv4(ip)) => {
@@ -232,8 +232,8 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
         assert_eq!(rest.len() % 4, 0);
         let (text, icv) = rest.split_last_chunk().unwrap();
         let mut text = text.to_vec();
-        let extended = [1, 0x23, 0x45, 0x67, 0, 0, 0, 0, 0, 0, 0, 2];
-        let aad = if params.extended { &extended[..] } else { &header[..8] };
+        let esn_aad = [1, 0x23, 0x45, 0x67, 0, 0, 0, 0, 0, 0, 0, 2];
+        let aad = if params.uses_esn { &esn_aad[..] } else { &header[..8] };
         let iv = header[8..].try_into().unwrap();
         key(params.cipher).open(iv, aad, &mut text, icv).unwrap();
         let ip_in_ip = if params.v6 { 41 } else { 4 };
@@ -245,32 +245,32 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
 #[test]
 fn truncated_packet_is_dropped() {
     for (params, mut pair) in all_pairs() {
-        let (clear, sealed) = pair.sealed(&counting_bytes(67));
+        let (clear, sealed) = pair.clear_and_esp(&counting_bytes(67));
         for length in 0..sealed.len() {
             // A UDP payload that is shorter than an SPI is not recognised as ESP.
             let min_len = pair.esp_offset() + if params.in_udp { 4 } else { 0 };
             let malformed = Dropped(drops::MALFORMED_ESP);
             let expected = if length < min_len { Unchanged } else { malformed };
-            assert_eq!(pair.open(&sealed[..length]), expected, "{params:?}, {length} bytes");
+            assert_eq!(pair.decrypt(&sealed[..length]), expected, "{params:?}, {length} bytes");
         }
         // The frame may be padded after the IP packet.
         let padded = [&sealed[..], &[7; 9]].concat();
-        assert_eq!(pair.open(&padded), Opened(clear));
+        assert_eq!(pair.decrypt(&padded), Opened(clear));
     }
 }
 
 #[test]
 fn bit_flip_in_the_esp_packet_is_detected() {
     for (params, mut pair) in all_pairs() {
-        let (clear, sealed) = pair.sealed(&counting_bytes(67));
+        let (clear, sealed) = pair.clear_and_esp(&counting_bytes(67));
         let start = pair.esp_offset();
         for offset in start..sealed.len() {
-            let mut damaged = sealed.clone();
-            damaged[offset] ^= 1 << (offset % 8);
+            let mut corrupted = sealed.clone();
+            corrupted[offset] ^= 1 << (offset % 8);
             let reason = if offset < start + 4 { drops::UNKNOWN_SPI } else { drops::BAD_ICV };
-            assert_eq!(pair.open(&damaged), Dropped(reason), "{params:?}, byte {offset}");
+            assert_eq!(pair.decrypt(&corrupted), Dropped(reason), "{params:?}, byte {offset}");
         }
-        assert_eq!(pair.open(&sealed), Opened(clear), "none of them moved the window");
+        assert_eq!(pair.decrypt(&sealed), Opened(clear), "none of them moved the window");
     }
 }
 
@@ -278,7 +278,7 @@ fn bit_flip_in_the_esp_packet_is_detected() {
 fn corrupt_outer_header_never_changes_the_payload() {
     for (_, mut pair) in all_pairs() {
         for offset in 0..pair.esp_offset() {
-            let (clear, mut damaged) = pair.sealed(&counting_bytes(67));
+            let (clear, mut damaged) = pair.clear_and_esp(&counting_bytes(67));
             damaged[offset] ^= 1 << (offset % 8);
             pair.assert_not_forged(&damaged, &clear);
         }
@@ -288,44 +288,44 @@ fn corrupt_outer_header_never_changes_the_payload() {
 #[test]
 fn replayed_and_too_old_packets_are_dropped() {
     let mut pair = SaPair::new(PLAIN);
-    let packets: Vec<_> = (0..1_100).map(|_| pair.sealed(&counting_bytes(67))).collect();
+    let packets: Vec<_> = (0..1_100).map(|_| pair.clear_and_esp(&counting_bytes(67))).collect();
     let (clear, sealed) = &packets[1_099];
-    assert_eq!(pair.open(sealed), Opened(clear.clone()));
+    assert_eq!(pair.decrypt(sealed), Opened(clear.clone()));
     for (number, (clear, sealed)) in packets.iter().enumerate() {
         let expected = match number {
             0..76 => Dropped(drops::TOO_OLD),
             1_099 => Dropped(drops::REPLAYED),
             _ => Opened(clear.clone()),
         };
-        assert_eq!(pair.open(sealed), expected, "packet {number}");
+        assert_eq!(pair.decrypt(sealed), expected, "packet {number}");
     }
-    assert_eq!(pair.open(&packets[500].1), Dropped(drops::REPLAYED));
+    assert_eq!(pair.decrypt(&packets[500].1), Dropped(drops::REPLAYED));
 }
 
 #[test]
 fn forged_high_sequence_number_is_a_bad_icv_without_esn() {
-    let mut pair = SaPair::new(Params { extended: false, ..PLAIN });
-    let (_, mut sealed) = pair.sealed(&counting_bytes(67));
+    let mut pair = SaPair::new(Params { uses_esn: false, ..PLAIN });
+    let (_, mut sealed) = pair.clear_and_esp(&counting_bytes(67));
     sealed[38..42].copy_from_slice(&0xf000_0000_u32.to_be_bytes());
-    assert_eq!(pair.open(&sealed), Dropped(drops::BAD_ICV));
+    assert_eq!(pair.decrypt(&sealed), Dropped(drops::BAD_ICV));
 }
 
 #[test]
 fn sequence_numbers_continue_beyond_32_bits_only_with_esn() {
-    const LAST: u64 = u32::MAX as u64;
-    for extended in [true, false] {
-        let mut pair = SaPair::new(Params { extended, ..PLAIN });
-        pair.outbound.sealed.add(LAST - 3);
-        for number in LAST - 2..=LAST {
-            let (clear, sealed) = pair.sealed(&[]);
-            assert_eq!(pair.open(&sealed), Opened(clear), "number {number}");
+    const MAX_SEQUENCE: u64 = u32::MAX as u64;
+    for uses_esn in [true, false] {
+        let mut pair = SaPair::new(Params { uses_esn, ..PLAIN });
+        pair.outbound.sealed.add(MAX_SEQUENCE - 3);
+        for number in MAX_SEQUENCE - 2..=MAX_SEQUENCE {
+            let (clear, sealed) = pair.clear_and_esp(&[]);
+            assert_eq!(pair.decrypt(&sealed), Opened(clear), "number {number}");
         }
-        match pair.seal(&[]) {
+        match pair.encrypt_frame(&[]) {
             Ok(sealed) => {
-                assert!(extended && matches!(pair.open(&sealed), Opened(_)));
-                assert_eq!(pair.inbound().top(), LAST + 1);
+                assert!(uses_esn && matches!(pair.decrypt(&sealed), Opened(_)));
+                assert_eq!(pair.inbound().top(), MAX_SEQUENCE + 1);
             }
-            Err(reason) => assert_eq!((extended, reason), (false, drops::SEQUENCE_EXHAUSTED)),
+            Err(reason) => assert_eq!((uses_esn, reason), (false, drops::SEQUENCE_EXHAUSTED)),
         }
     }
 }
@@ -335,28 +335,28 @@ fn esn_is_inferred_after_sequence_gaps_smaller_than_2_to_the_32() {
     let mut pair = SaPair::new(PLAIN);
     for (ahead, opens) in [(1 << 31, true), ((1 << 32) - 2_000, true), (1 << 32, false)] {
         pair.outbound.sealed.add(ahead);
-        let (clear, sealed) = pair.sealed(&[]);
+        let (clear, sealed) = pair.clear_and_esp(&[]);
         let expected = if opens { Opened(clear) } else { Dropped(drops::BAD_ICV) };
-        assert_eq!(pair.open(&sealed), expected, "{ahead} ahead");
+        assert_eq!(pair.decrypt(&sealed), expected, "{ahead} ahead");
     }
 }
 
 #[test]
 fn packet_on_another_worker_is_handed_to_the_sa_owner() {
     let mut pair = SaPair::new(PLAIN);
-    let (_, first) = pair.sealed(&[]);
-    let (_, second) = pair.sealed(&[]);
-    assert!(matches!(pair.open(&first), Opened(_)));
+    let (_, first) = pair.clear_and_esp(&[]);
+    let (_, second) = pair.clear_and_esp(&[]);
+    assert!(matches!(pair.decrypt(&first), Opened(_)));
     pair.state.worker = WorkerId(1);
-    assert_eq!(pair.open(&second), HandedOff(WORKER));
+    assert_eq!(pair.decrypt(&second), HandedOff(WORKER));
     pair.state.worker = WORKER;
-    assert!(matches!(pair.open(&second), Opened(_)));
+    assert!(matches!(pair.decrypt(&second), Opened(_)));
 }
 
 #[test]
 fn dummy_packet_and_bad_padding_are_dropped() {
     let mut pair = SaPair::new(PLAIN);
-    let (_, valid_frame) = pair.sealed(&[]);
+    let (_, valid_frame) = pair.clear_and_esp(&[]);
     let start = pair.esp_offset();
     for (number, trailer) in [(2, [0, 59]), (3, [19, 17]), (4, [255, 17])] {
         // A dummy packet (RFC 4303, 2.6), and pad lengths that exceed the payload.
@@ -367,16 +367,16 @@ fn dummy_packet_and_bad_padding_are_dropped() {
         frame.extend([SPI, number].map(u32::to_be_bytes).concat());
         frame.extend([&[9; 8][..], &text, &icv].concat());
         frame[16..18].copy_from_slice(&u16::to_be_bytes(20 + 16 + 20 + 16));
-        assert_eq!(pair.open(&frame), Dropped(drops::MALFORMED_ESP), "{trailer:?}");
+        assert_eq!(pair.decrypt(&frame), Dropped(drops::MALFORMED_ESP), "{trailer:?}");
     }
 }
 
 #[test]
 fn packet_of_a_removed_peer_has_an_unknown_spi() {
     let mut pair = SaPair::new(PLAIN);
-    let (_, sealed) = pair.sealed(&[]);
+    let (_, sealed) = pair.clear_and_esp(&[]);
     pair.tables.ports.row_mut(PEER.index()).role = Role::Vacant;
-    assert_eq!(pair.open(&sealed), Dropped(drops::UNKNOWN_SPI));
+    assert_eq!(pair.decrypt(&sealed), Dropped(drops::UNKNOWN_SPI));
 }
 
 #[test]
@@ -392,12 +392,12 @@ fn missing_tailroom_fails_without_using_a_sequence_number() {
 proptest! {
     #[test]
     fn forged_packets_are_not_decrypted(
-        params in (0..COMBINATIONS).prop_map(combination),
+        params in (0..COMBINATIONS).prop_map(nth_params),
         changes in prop::collection::vec((0usize..150, any::<u8>()), 1..9),
         length in 0usize..190,
     ) {
         let mut pair = SaPair::new(params);
-        let (clear, mut frame) = pair.sealed(&counting_bytes(67));
+        let (clear, mut frame) = pair.clear_and_esp(&counting_bytes(67));
         for (offset, value) in changes {
             frame[offset] = value;
         }

@@ -71,7 +71,7 @@ pub(super) fn reset_if_ended<T: Trace, C>(
 ) -> Step<C> {
     match step {
         Break(Verdict::Drop(drops::CONNECTION_ENDED)) => {
-            Break(answer::<T>(state, from, flow, packet))
+            Break(reset_or_drop::<T>(state, from, flow, packet))
         }
         Break(verdict) => Break(verdict),
         Continue(value) => Continue(value),
@@ -81,7 +81,7 @@ pub(super) fn reset_if_ended<T: Trace, C>(
 /// Returns a reset for a TCP segment, and drops anything else.
 #[cold]
 #[inline(never)]
-pub(super) fn answer<T: Trace>(
+pub(super) fn reset_or_drop<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
     flow: &Flow,
@@ -107,14 +107,14 @@ pub fn probes<'a>(
 ) -> impl Iterator<Item = Probe> + 'a {
     ended.iter().flat_map(move |(connection, phase)| {
         let Connection { segment, protocol, client, service, backend, .. } = *connection;
-        let request = Lookup { segment, protocol, client, way: Target::ToService(service) };
+        let request_lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
             if tables.disguise(segment, service.address) == Some(service.address) {
                 // The SNAT entry of a masqueraded client stores the backend in its `client` field.
                 return [None, probe_backend(tables, segment, None, [service, client])];
             }
-            if tables.is_turned(connection) || connections.find(&request, now).is_some() {
+            if tables.is_turned(connection) || connections.find(&request_lookup, now).is_some() {
                 return [None, None];
             }
             let is_to_vip = gateway.owns(service.address.into());
@@ -127,8 +127,8 @@ pub fn probes<'a>(
                 }
                 None => return [None, None],
                 Some(client_mac) if client_mac == connection.station => {
-                    let hairpin = Socket { address: service.address, ..source };
-                    probe_backend(tables, segment, None, [hairpin, backend])
+                    let hairpin_source = Socket { address: service.address, ..source };
+                    probe_backend(tables, segment, None, [hairpin_source, backend])
                 }
                 Some(client_mac) => {
                     probe_backend(tables, segment, Some(client_mac), [source, backend])

@@ -20,7 +20,7 @@ use crate::tables::published::Frontend;
 
 /// The client's socket as the backend sees it. Creates the SNAT entry if one is needed.
 #[inline(always)]
-pub(crate) fn client(
+pub(crate) fn source_for_backend(
     state: &WorkerState,
     tables: &Tables,
     connection: &Connection,
@@ -38,13 +38,13 @@ pub(crate) fn client(
 fn needs_client_snat(tables: &Tables, connection: &Connection) -> bool {
     let Connection { segment, protocol, client, service, .. } = *connection;
     let Some(row) = tables.segment(segment) else { return false };
-    let is_configured =
-        row.services.as_ref().filter(|services| services.masquerade).is_some_and(|services| {
+    let has_masquerade =
+        row.services.as_ref().filter(|services| services.any_masquerade).is_some_and(|services| {
             let service = services.published(Frontend::at(protocol, service));
             service.is_some_and(|service| service.settings().masquerade)
         });
     let routes = row.routes.as_ref();
-    is_configured || routes.is_some_and(|routes| routes.subnet(client.address.into()).is_some())
+    has_masquerade || routes.is_some_and(|routes| routes.subnet(client.address.into()).is_some())
 }
 
 #[cold]

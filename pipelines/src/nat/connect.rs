@@ -20,7 +20,7 @@ pub(crate) struct Request<'q> {
     pub(crate) lookup: &'q Lookup,
     pub(crate) event: Event,
     /// The MAC address of the backend that another host has selected, if any.
-    pub(crate) chosen_mac: Option<MacAddr>,
+    pub(crate) backend_mac: Option<MacAddr>,
     /// The MAC address by which replies reach the client, if the entry is to store it.
     pub(crate) next_hop: Option<MacAddr>,
 }
@@ -28,7 +28,7 @@ pub(crate) struct Request<'q> {
 /// Finds or creates the connection of a client's packet. `mac_of` returns the MAC address to store for an eligible
 /// backend, and `None` for any other. The result is `None` if there is no service or no backend.
 #[inline(always)]
-pub(crate) fn connect<'s>(
+pub(crate) fn find_or_create<'s>(
     state: &WorkerState,
     service: impl Fn() -> Option<&'s Arc<Service>>,
     request: Request<'_>,
@@ -38,9 +38,9 @@ pub(crate) fn connect<'s>(
     let entry = state.find(lookup).filter(|entry| {
         // A SYN that reuses a tuple keeps its entry only if the old backend still accepts new connections. This also applies to half-open
         // entries, whose backend may be on a dead host: each SYN retransmission would renew them.
-        let is_kept = event != Event::Asked
+        let reuses_entry = event != Event::Asked
             || service().is_some_and(|service| service.accepts_new(&entry.connection));
-        is_kept || !entry.end()
+        reuses_entry || !entry.end()
     });
     if let Some(entry) = entry {
         entry.note(event, state.tick);
@@ -54,7 +54,7 @@ pub(crate) fn connect<'s>(
         return Break(Verdict::Drop(drops::CONNECTION_ENDED));
     }
     match service() {
-        Some(service) => create(state, service, request, mac_of),
+        Some(service) => create_connection(state, service, request, mac_of),
         None => Continue(None),
     }
 }
@@ -62,10 +62,10 @@ pub(crate) fn connect<'s>(
 /// Selects a backend for a new connection, and inserts its entry. If the client's tuple clashes at one backend, tries
 /// the next.
 #[inline(never)]
-fn create(
+fn create_connection(
     state: &WorkerState,
     service: &Service,
-    Request { tables, lookup, chosen_mac, next_hop, .. }: Request<'_>,
+    Request { tables, lookup, backend_mac, next_hop, .. }: Request<'_>,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
     let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *lookup else {
@@ -78,7 +78,8 @@ fn create(
     let settings = service.settings();
     let last_backend = settings.affinity.and_then(|_| state.connections.last(lookup, state.tick));
     let mut has_clashed = false;
-    for backend in service.choices([client, listener], last_backend, next_hop.is_some(), chosen_mac)
+    for backend in
+        service.choices([client, listener], last_backend, next_hop.is_some(), backend_mac)
     {
         let Some(mac) = mac_of(backend) else { continue };
         let connection = Connection {
@@ -87,13 +88,13 @@ fn create(
             client,
             source: client.port,
             service: listener,
-            backend: service.socket(backend, listener.port),
+            backend: service.backend_socket(backend, listener.port),
             station: mac,
             idle: settings.idle,
         };
         match state.count(state.connections.insert(&connection, state.tick)) {
             Inserted::New(connection) => {
-                record_new(state, service, &connection);
+                account_new(state, service, &connection);
                 return Continue(Some(connection));
             }
             Inserted::Known(connection) => return Continue(Some(connection)),
@@ -112,7 +113,7 @@ fn create(
 }
 
 /// Updates the load count, the affinity entry and the counters for a new connection.
-fn record_new(state: &WorkerState, service: &Service, connection: &Connection) {
+fn account_new(state: &WorkerState, service: &Service, connection: &Connection) {
     service.count_connection(connection.backend);
     if let Some(idle) = service.settings().affinity {
         state.connections.remember(connection, idle, state.tick);

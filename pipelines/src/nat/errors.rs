@@ -17,7 +17,7 @@ use crate::context::state::WorkerState;
 use crate::drops;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
-use crate::packet::headers::at;
+use crate::packet::headers::header_mut;
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::Ends;
@@ -37,24 +37,24 @@ pub(crate) fn translate<T: Trace>(
 ) -> Step<MacAddresses> {
     let Some(error) = IcmpError::of(packet) else { return Continue(addresses) };
     let is_for_gateway = addresses.destination == from.gateway_mac;
-    let translation = if published::is_from_host(from, addresses) {
+    let translation = if published::is_relayed(from, addresses) {
         if addresses.destination == RELAY_MAC.to_u64() {
             return relay_to_client(state, tables, from, &error, packet);
         }
-        client_error(state, from, &error)
+        map_client_error(state, from, &error)
     } else if is_for_gateway {
-        let translation = client_error(state, from, &error);
+        let translation = map_client_error(state, from, &error);
         if translation.is_none()
-            && let Some((connection, ends, quoted)) = backend_error(state, tables, from, &error)
+            && let Some((connection, ends, quoted)) = map_backend_error(state, tables, from, &error)
         {
             error.rewrite(packet, &ends, &quoted);
             let client = Neighbor { segment: from.segment, address: connection.client.address };
-            let is_unmasqueraded = ends.destination == error.ends.destination;
-            let Some(mac) = tables.neighbors.find(client).filter(|_| is_unmasqueraded) else {
+            let keeps_destination = ends.destination == error.ends.destination;
+            let Some(mac) = tables.neighbors.find(client).filter(|_| keeps_destination) else {
                 if is_via_host_port(from, &connection) {
-                    return Break(host_port::leave::<T>(state, tables, from, packet));
+                    return Break(host_port::send_to_kernel::<T>(state, tables, from, packet));
                 }
-                return published::send_back(tables, from, &connection, packet);
+                return published::send_to_client(tables, from, &connection, packet);
             };
             // The client is in another subnet.
             published::set_macs(packet, [MacAddr::from_u64(from.gateway_mac), mac]);
@@ -64,13 +64,13 @@ pub(crate) fn translate<T: Trace>(
     } else if is_remote(tables, from, addresses.destination) {
         None
     } else {
-        backend_error(state, tables, from, &error)
+        map_backend_error(state, tables, from, &error)
     };
     let Some((connection, ends, quoted)) = translation else { return Continue(addresses) };
     let Connection { service, backend, .. } = connection;
     state.tell::<T>(|| TraceEvent::Balanced { service, backend });
     error.rewrite(packet, &ends, &quoted);
-    let Some(l2) = at::<ethernet::Header>(packet, 0) else { return Continue(addresses) };
+    let Some(l2) = header_mut::<ethernet::Header>(packet, 0) else { return Continue(addresses) };
     if is_for_gateway {
         l2.destination = connection.station;
     } else if ends != error.ends {
@@ -82,7 +82,7 @@ pub(crate) fn translate<T: Trace>(
 /// Forwards an external ICMP error about a published port's reply to the backend that sent the reply.
 #[cold]
 #[inline(never)]
-pub(crate) fn enter<T: Trace>(
+pub(crate) fn forward_external<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     published: &Published,
@@ -99,11 +99,11 @@ pub(crate) fn enter<T: Trace>(
     let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
     let connection = state.connections.find(&lookup, state.tick).map(|entry| entry.connection);
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_ref());
-    let target = connection.and_then(|connection| {
+    let backend_path = connection.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
         Some((connection, gateway?, published::locate(tables, neighbor)?))
     });
-    let Some((connection, gateway, (mac, port))) = target else {
+    let Some((connection, gateway, (mac, port))) = backend_path else {
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
     let Connection { service, backend, source, .. } = connection;
@@ -129,20 +129,20 @@ fn relay_to_client(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let Ends { source: client, destination: service } = error.quoted;
-    match find(state, from, error, client, Target::ToService(service)) {
+    match find_connection(state, from, error, client, Target::ToService(service)) {
         Some(connection) => published::send_external(tables, from, connection.station, packet),
         None => Break(Verdict::Drop(drops::NO_BACKEND)),
     }
 }
 
 /// Translates a client's ICMP error about a service's reply, so that the backend recognises the quoted packet.
-fn client_error(
+fn map_client_error(
     state: &WorkerState,
     from: &Origin<'_>,
     error: &IcmpError,
 ) -> Option<(Connection, Ends, Ends)> {
     let Ends { source: service, destination: client } = error.quoted;
-    let connection = find(state, from, error, client, Target::ToService(service))?;
+    let connection = find_connection(state, from, error, client, Target::ToService(service))?;
     let Connection { source, backend, .. } = connection;
     let ends = Ends { destination: Socket { port: 0, ..backend }, ..error.ends };
     let client = Socket { port: source, ..client };
@@ -151,7 +151,7 @@ fn client_error(
 }
 
 /// Translates an ICMP error about a request to a backend, so that the client recognises the quoted packet. The backend may be its sender.
-fn backend_error(
+fn map_backend_error(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -168,7 +168,7 @@ fn backend_error(
         None,
     );
     let target = Target::FromBackend(backend);
-    let connection = find(state, from, error, client.unwrap_or(translated), target)?;
+    let connection = find_connection(state, from, error, client.unwrap_or(translated), target)?;
     let destination = client.map_or(error.ends.destination, |socket| Socket { port: 0, ..socket });
     let Connection { client, service, .. } = connection;
     let source = match error.ends.source {
@@ -179,7 +179,7 @@ fn backend_error(
     Some((connection, ends, Ends { source: client, destination: service }))
 }
 
-fn find(
+fn find_connection(
     state: &WorkerState,
     from: &Origin<'_>,
     error: &IcmpError,

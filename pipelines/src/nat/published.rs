@@ -25,8 +25,8 @@ use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{ethernet, tcp};
 
-use super::connect::{Request, connect};
-use super::reject::refuse;
+use super::connect::{Request, find_or_create};
+use super::reject::reject_client;
 use super::translate::{Flow, apply_translation};
 use super::{abort, client_snat, errors, via_kernel};
 use crate::bridge::mss;
@@ -34,9 +34,9 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::icmp::too_big;
-use crate::packet::address::is_routed;
+use crate::packet::address::is_routable;
 use crate::packet::fragment::Fragment;
-use crate::packet::headers::at;
+use crate::packet::headers::header_mut;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, rewrite};
 use crate::tables::conntrack::{Connection, Event, Target};
@@ -84,7 +84,7 @@ pub(crate) fn balance<T: Trace>(
     let flow =
         fragment.map_or_else(|| Flow::of(packet), |fragment| Flow::read(packet, fragment.headers));
     let Some(flow) = flow else {
-        return errors::enter::<T>(state, tables, published, packet);
+        return errors::forward_external::<T>(state, tables, published, packet);
     };
     let Ends { source: client, destination } = flow.ends;
     let frontend = Frontend::at(flow.protocol(), destination);
@@ -92,25 +92,25 @@ pub(crate) fn balance<T: Trace>(
     else {
         return Continue(());
     };
-    let row = tables.segment(segment);
-    if !is_routed(client.address.into()) {
+    let segment_row = tables.segment(segment);
+    if !is_routable(client.address.into()) {
         return Break(Verdict::Drop(drops::SPOOFED_IP));
     }
-    let services = row.and_then(|row| row.services.as_deref());
+    let services = segment_row.and_then(|row| row.services.as_deref());
     let service = || services.and_then(|services| services.published(frontend));
     let lookup = flow.lookup(segment, client, Target::ToService(destination));
     // Replies go to the next hop that the request came from.
-    let next_hop = at::<ethernet::Header>(packet, 0).map(|l2| l2.source);
-    let event = Event::of(flow.flags, true);
-    let request = Request { tables, lookup: &lookup, event, chosen_mac: None, next_hop };
-    let connection = connect(state, service, request, |_| next_hop);
+    let next_hop = header_mut::<ethernet::Header>(packet, 0).map(|l2| l2.source);
+    let event = Event::of(flow.tcp_flags, true);
+    let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop };
+    let connection = find_or_create(state, service, request, |_| next_hop);
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
-    let target = connection.and_then(|connection| {
+    let backend_path = connection.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
-        Some((connection, row?.gateway.as_ref()?, locate(tables, neighbor)?))
+        Some((connection, segment_row?.gateway.as_ref()?, locate(tables, neighbor)?))
     });
-    let Some((connection, gateway, (mac, port))) = target else {
-        return Break(refuse::<T>(state, tables, from, segment, &flow, packet));
+    let Some((connection, gateway, (mac, port))) = backend_path else {
+        return Break(reject_client::<T>(state, tables, from, segment, &flow, packet));
     };
     state.connections.track(&connection, state.tick);
     let (egress, to) = (Egress { port, segment }, tables.port(port));
@@ -120,18 +120,18 @@ pub(crate) fn balance<T: Trace>(
         set_macs(packet, [RELAY_MAC, mac]);
         mss::clamp::<T>(state, from.port, to, packet);
     } else {
-        let source = client_snat::client(state, tables, &connection, event)?;
+        let source = client_snat::source_for_backend(state, tables, &connection, event)?;
         ends = Ends { source, destination: connection.backend };
         apply_translation::<T>(state, &connection, flow, ends, packet);
         set_macs(packet, [gateway.mac, mac]);
         mss::clamp_if_mtus_differ::<T>(state, from.port, to, packet);
     }
     if let Some(fragment) = fragment
-        && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
+        && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
         let (ends, verdict) = (ends.without_ports(), Some(Verdict::Forward(egress)));
         let translation =
-            fragments::Translation { ends, l2, returned: false, first_len: 0, verdict };
+            fragments::Translation { ends, l2, is_reflected: false, first_len: 0, verdict };
         state.fragments.record_first(SegmentId::NONE, &fragment, translation, state.now);
     }
     Break(Verdict::Forward(egress))
@@ -146,7 +146,7 @@ fn translate_later_fragment(
     packet: &mut Packet,
 ) -> Step {
     let translation = match state.fragments.find(SegmentId::NONE, fragment, None, state.now) {
-        Some(FragmentState::Translated(translation)) if translation.overlaps(fragment) => {
+        Some(FragmentState::Translated(translation)) if translation.overlaps_first(fragment) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
         Some(FragmentState::Translated(translation)) => translation,
@@ -154,7 +154,7 @@ fn translate_later_fragment(
     };
     let Some(verdict) = translation.verdict else { return Continue(()) };
     rewrite(packet, &fragment.headers, &fragment.ends, &translation.ends);
-    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+    if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         *l2 = translation.l2;
     }
     Break(verdict)
@@ -162,7 +162,7 @@ fn translate_later_fragment(
 
 /// Whether a peer has relayed the frame from or for an external client.
 #[inline(always)]
-pub(crate) fn is_from_host(from: &Origin<'_>, addresses: MacAddresses) -> bool {
+pub(crate) fn is_relayed(from: &Origin<'_>, addresses: MacAddresses) -> bool {
     addresses.source == RELAY_MAC.to_u64() && matches!(from.port.role, Role::Tunnel(_))
 }
 
@@ -175,7 +175,7 @@ pub(crate) fn locate(tables: &Tables, neighbor: Neighbor) -> Option<(MacAddr, Po
 /// Handles a frame that a peer sends from [`RELAY_MAC`]: an external client's packet for a local backend, or a reply
 /// for a client that entered at this host.
 #[inline(never)]
-pub(crate) fn arrive<T: Trace>(
+pub(crate) fn receive_relayed<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     services: &Services,
@@ -191,21 +191,21 @@ pub(crate) fn arrive<T: Trace>(
             // Both hosts may abort a connection at once, and each sends the client a SYN to provoke a reset. The client answers only the
             // first.
             let ended_entry = state.connections.find_ended(&lookup, state.tick);
-            return match ended_entry.filter(|_| flow.flags & tcp::RST != 0) {
+            return match ended_entry.filter(|_| flow.tcp_flags & tcp::RST != 0) {
                 Some((connection, _)) => send_external(tables, from, connection.station, packet),
                 None => Break(Verdict::Drop(drops::NO_BACKEND)),
             };
         };
-        entry.note(Event::of(flow.flags, false), state.tick);
+        entry.note(Event::of(flow.tcp_flags, false), state.tick);
         return send_external(tables, from, entry.connection.station, packet);
     }
     let frontend = Frontend::at(flow.protocol(), destination);
     let lookup = flow.lookup(from.segment, source, Target::ToService(destination));
     let (event, chosen_mac) =
-        (Event::of(flow.flags, true), MacAddr::from_u64(addresses.destination));
+        (Event::of(flow.tcp_flags, true), MacAddr::from_u64(addresses.destination));
     let request =
-        Request { tables, lookup: &lookup, event, chosen_mac: Some(chosen_mac), next_hop: None };
-    let connection = connect(
+        Request { tables, lookup: &lookup, event, backend_mac: Some(chosen_mac), next_hop: None };
+    let connection = find_or_create(
         state,
         || services.published(frontend),
         request,
@@ -213,10 +213,10 @@ pub(crate) fn arrive<T: Trace>(
     );
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let Some(connection) = connection else {
-        return Break(refuse::<T>(state, tables, from, from.segment, &flow, packet));
+        return Break(reject_client::<T>(state, tables, from, from.segment, &flow, packet));
     };
     state.connections.track(&connection, state.tick);
-    let client = client_snat::client(state, tables, &connection, event)?;
+    let client = client_snat::source_for_backend(state, tables, &connection, event)?;
     let ends = Ends { source: client, destination: connection.backend };
     apply_translation::<T>(state, &connection, flow, ends, packet);
     set_macs(packet, [MacAddr::from_u64(from.gateway_mac), connection.station]);
@@ -224,7 +224,7 @@ pub(crate) fn arrive<T: Trace>(
 }
 
 /// Translates a backend's reply for an external client, and sends it towards the entry host.
-pub(crate) fn leave<T: Trace>(
+pub(crate) fn translate_reply<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -244,7 +244,7 @@ pub(crate) fn leave<T: Trace>(
     } else if let Some((egress, _)) = path {
         mss::clamp_if_mtus_differ::<T>(state, from.port, tables.port(egress.port), packet);
     }
-    send(tables, from, path, packet)
+    send_on_path(tables, from, path, packet)
 }
 
 /// The egress and next-hop MAC address of a reply for an external client: a local port, or the tunnel to the entry
@@ -261,7 +261,7 @@ fn reply_path(
             let port = tables.host_port(from.segment)?;
             return Some((Egress { port, segment: from.segment }, connection.station));
         }
-        return match exit(tables, connection.station) {
+        return match kernel_egress(tables, connection.station) {
             Some(KernelEgress { port, segment, next_hop, .. }) => {
                 Some((Egress { port: *port, segment: *segment }, *next_hop))
             }
@@ -269,9 +269,9 @@ fn reply_path(
         };
     }
     // No direct server return for processes on the entry host, or for clients that came through its kernel: only it can reach them.
-    let may_return = client != entry && !is_alias(entry);
-    let direct = tables.direct.as_ref().filter(|direct| direct.returns && may_return);
-    if let Some(direct) = direct
+    let allows_dsr = client != entry && !is_alias(entry);
+    let dsr_egress = tables.direct.as_ref().filter(|direct| direct.returns && allows_dsr);
+    if let Some(direct) = dsr_egress
         && let Some(next_hop) = direct.next_hop(client)
     {
         return external(direct.underlay, next_hop);
@@ -281,16 +281,16 @@ fn reply_path(
 }
 
 /// Sends a packet for an external client towards the entry host.
-pub(crate) fn send_back(
+pub(crate) fn send_to_client(
     tables: &Tables,
     from: &Origin<'_>,
     connection: &Connection,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    send(tables, from, reply_path(tables, from, connection), packet)
+    send_on_path(tables, from, reply_path(tables, from, connection), packet)
 }
 
-fn send(
+fn send_on_path(
     tables: &Tables,
     from: &Origin<'_>,
     path: Option<(Egress, MacAddr)>,
@@ -309,7 +309,7 @@ fn send(
 }
 
 /// The link to the host's kernel, if replies must take it: the request came from the kernel, or the underlay cannot send replies.
-fn exit(tables: &Tables, mac: MacAddr) -> Option<&KernelEgress> {
+fn kernel_egress(tables: &Tables, mac: MacAddr) -> Option<&KernelEgress> {
     tables.exit.as_deref().filter(|exit| exit.next_hop == mac || tables.host.takes_all_replies)
 }
 
@@ -321,9 +321,9 @@ pub(crate) fn send_external(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     if next_hop.to_u64() == from.gateway_mac {
-        return Break(via_kernel::leave_at_vip(tables, from.segment, packet));
+        return Break(via_kernel::reply_from_vip(tables, from.segment, packet));
     }
-    if let Some(exit) = exit(tables, next_hop) {
+    if let Some(exit) = kernel_egress(tables, next_hop) {
         return Break(via_kernel::leave(tables, exit, packet));
     }
     let Some(published) = &tables.published else {
@@ -335,7 +335,7 @@ pub(crate) fn send_external(
 }
 
 pub(crate) fn set_macs(packet: &mut Packet, [source, destination]: [MacAddr; 2]) {
-    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+    if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         (l2.source, l2.destination) = (source, destination);
     }
 }

@@ -22,7 +22,7 @@ use crate::tables::{Role, Tables};
 /// no answer.
 #[cold]
 #[inline(never)]
-pub(crate) fn refuse<T: Trace>(
+pub(crate) fn reject_client<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -31,7 +31,7 @@ pub(crate) fn refuse<T: Trace>(
     packet: &mut Packet,
 ) -> Verdict {
     let host = tables.segment(segment).and_then(|row| row.host.as_ref());
-    let is_rst = flow.flags & tcp::RST != 0;
+    let is_rst = flow.tcp_flags & tcp::RST != 0;
     if is_rst || !host.is_some_and(|host| host.limits.refusals.admits(state.now)) {
         return Verdict::Drop(drops::NO_BACKEND);
     }
@@ -54,14 +54,14 @@ pub(crate) fn refuse<T: Trace>(
 }
 
 /// Rejects a packet with ports from the host's kernel that no service has accepted.
-pub(crate) fn refuse_flow<T: Trace>(
+pub(crate) fn reject_unserved<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
     match Flow::of(packet) {
-        Some(flow) => Break(refuse::<T>(state, tables, from, from.segment, &flow, packet)),
+        Some(flow) => Break(reject_client::<T>(state, tables, from, from.segment, &flow, packet)),
         None => Continue(()),
     }
 }

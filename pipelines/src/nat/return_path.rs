@@ -58,7 +58,7 @@ impl Entry {
 /// Records the return path of a request, and maps its source port. Other protocols than TCP, UDP and ICMP echo pass
 /// unchanged.
 #[inline(never)]
-pub(crate) fn request<T: Trace>(
+pub(crate) fn track_request<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -75,7 +75,7 @@ pub(crate) fn request<T: Trace>(
     let lookup = SnatLookup { segment, protocol, own: client, remote };
     let connection = match state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
         Some(hit) => {
-            hit.note(Event::of(flow.flags, true), state.tick);
+            hit.note(Event::of(flow.tcp_flags, true), state.tick);
             hit.move_to(entry.to_mac());
             hit.connection
         }
@@ -100,9 +100,9 @@ pub(crate) fn source_port_may_clash(
     let SnatPacketKind::Flow(flow, _) = SnatPacketKind::of(packet) else { return true };
     let (Ends { source, destination: remote }, protocol) = (flow.ends, flow.headers.protocol);
     let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };
-    let may_open = protocol != protocol::TCP || flow.flags & (SYN | ACK) == SYN;
+    let may_connect = protocol != protocol::TCP || flow.tcp_flags & (SYN | ACK) == SYN;
     SNAT_PORTS.contains(&source.port) && from.has_health_checks()
-        || MAPPED_PORTS.contains(&source.port) && may_open
+        || MAPPED_PORTS.contains(&source.port) && may_connect
         || state.connections.outward(&lookup, SnatAddress::Own, state.tick).is_some()
 }
 
@@ -138,15 +138,15 @@ fn translate_client_error(
     let (remote, client) = (error.quoted.source, entry.client(from, error.quoted.destination));
     let lookup =
         SnatLookup { segment: from.segment, protocol: error.inner.protocol, own: client, remote };
-    let translated =
+    let mapped_source =
         state.connections.outward(&lookup, SnatAddress::Own, state.tick)?.connection.service;
-    error.rewrite(packet, &error.ends, &Ends { destination: translated, ..error.quoted });
+    error.rewrite(packet, &error.ends, &Ends { destination: mapped_source, ..error.quoted });
     Some(())
 }
 
 /// Sends a reply to the kernel that its request came from. Other packets continue.
 #[inline(always)]
-pub(crate) fn reply<T: Trace>(
+pub(crate) fn divert_reply<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -156,13 +156,13 @@ pub(crate) fn reply<T: Trace>(
     if addresses.destination == from.gateway_mac && state.connections.tracking_generation() > 0
         || state.connections.has_local_return_paths(state.tick)
     {
-        send_back::<T>(state, tables, from, MacAddr::from_u64(addresses.source), packet)?;
+        translate_reply::<T>(state, tables, from, MacAddr::from_u64(addresses.source), packet)?;
     }
     Continue(())
 }
 
 #[inline(never)]
-fn send_back<T: Trace>(
+fn translate_reply<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -173,8 +173,8 @@ fn send_back<T: Trace>(
     if !client.is_some_and(|client| state.connections.has_return_path(client, state.tick)) {
         return Continue(());
     }
-    let class = SnatPacketKind::of(packet);
-    if let SnatPacketKind::LaterFragment(fragment) = &class
+    let packet_kind = SnatPacketKind::of(packet);
+    if let SnatPacketKind::LaterFragment(fragment) = &packet_kind
         && snat::has_first_fragment(state, from, fragment)
     {
         return snat::translate_later_fragment(state, from, fragment, packet);
@@ -190,12 +190,12 @@ fn send_back<T: Trace>(
             Entry::of(&hit.connection).filter(|_| hit.connection.segment == from.segment)?;
         Some((hit, Socket { port: hit.connection.backend.port, ..destination }, entry))
     };
-    match class {
+    match packet_kind {
         SnatPacketKind::Flow(flow, fragment) => {
             let Some((hit, client, entry)) = find(flow.headers.protocol, flow.ends) else {
                 return Continue(());
             };
-            hit.note(Event::of(flow.flags, false), state.tick);
+            hit.note(Event::of(flow.tcp_flags, false), state.tick);
             state.connections.track(&hit.connection, state.tick);
             let adjacency = reply_path(tables, from, sender, entry)?;
             snat::enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
@@ -229,5 +229,5 @@ fn reply_path(
     };
     let Some(port) = port else { return Break(Verdict::Drop(drops::NO_ROUTE)) };
     let egress = Egress { port, segment: from.segment };
-    Continue(Adjacency { macs: [sender, mac], egress, floods: false })
+    Continue(Adjacency { macs: [sender, mac], egress, is_flooded: false })
 }

@@ -19,7 +19,7 @@ use crate::icmp::too_big;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::fragment::Fragment;
-use crate::packet::headers::{at, decrement_ttl};
+use crate::packet::headers::{decrement_ttl, header_mut};
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 use crate::tables::conntrack::snat::{SnatAddress, SnatLookup};
@@ -34,7 +34,7 @@ impl KernelEgress {
     /// The egress port and MAC addresses for sending to the host's kernel over the link that all networks share.
     fn adjacency(&self) -> Adjacency {
         let egress = Egress { port: self.port, segment: self.segment };
-        Adjacency { macs: [self.station, self.next_hop], egress, floods: false }
+        Adjacency { macs: [self.station, self.next_hop], egress, is_flooded: false }
     }
 }
 
@@ -43,7 +43,7 @@ fn translatable_flow(packet: &Packet, headers: Headers) -> Option<Flow> {
     match headers.protocol {
         protocol::TCP | protocol::UDP => Flow::read(packet, headers),
         protocol::ICMP | protocol::ICMPV6 => {
-            Some(Flow { headers, ends: Ends::of_echo(packet.data(), &headers)?, flags: 0 })
+            Some(Flow { headers, ends: Ends::of_echo(packet.data(), &headers)?, tcp_flags: 0 })
         }
         // SCTP's ports cannot be rewritten, since its checksum covers the whole packet.
         _ => None,
@@ -60,7 +60,7 @@ pub(super) enum SnatPacketKind {
 
 impl SnatPacketKind {
     pub(super) fn of(packet: &Packet) -> Self {
-        let fragment = Fragment::any(packet);
+        let fragment = Fragment::of_any_protocol(packet);
         let headers = match &fragment {
             Some(fragment) if fragment.headers.l4.is_none() => {
                 return Self::LaterFragment(*fragment);
@@ -82,12 +82,12 @@ pub(super) struct Adjacency {
     pub(super) macs: [MacAddr; 2],
     pub(super) egress: Egress,
     /// Whether the destination's port is unknown, so that the frame is flooded.
-    pub(super) floods: bool,
+    pub(super) is_flooded: bool,
 }
 
 impl Adjacency {
     fn verdict(&self) -> Verdict {
-        if self.floods {
+        if self.is_flooded {
             Verdict::Flood(self.egress.segment, List::ALL)
         } else {
             Verdict::Forward(self.egress)
@@ -106,7 +106,7 @@ pub fn leave<T: Trace>(
 ) -> Step {
     match SnatPacketKind::of(packet) {
         SnatPacketKind::Flow(flow, fragment) => {
-            let connection = connect(state, tables, from, exit, flow, packet)?;
+            let connection = find_or_create(state, tables, from, exit, flow, packet)?;
             state.connections.track(&connection, state.tick);
             let adjacency = exit.adjacency();
             enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
@@ -120,9 +120,9 @@ pub fn leave<T: Trace>(
             let Some((error, connection)) = outbound_error(state, from, packet) else {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             };
-            let translated = connection.service;
-            let ends = Ends { source: Socket { port: 0, ..translated }, ..error.ends };
-            error.rewrite(packet, &ends, &Ends { destination: translated, ..error.quoted });
+            let snat_socket = connection.service;
+            let ends = Ends { source: Socket { port: 0, ..snat_socket }, ..error.ends };
+            error.rewrite(packet, &ends, &Ends { destination: snat_socket, ..error.quoted });
             forward_to(&exit.adjacency(), packet)
         }
     }
@@ -131,14 +131,14 @@ pub fn leave<T: Trace>(
 /// Applies SNAT although the host has a route to the endpoint, if the packet's connection began before that route existed. Other packets
 /// continue.
 #[inline(never)]
-pub(crate) fn leave_if_needed<T: Trace>(
+pub(crate) fn snat_if_needed<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     exit: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
-    let is_needed = match SnatPacketKind::of(packet) {
+    let needs_snat = match SnatPacketKind::of(packet) {
         SnatPacketKind::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
             let Ends { source: endpoint, destination: remote } = ends;
             let lookup = SnatLookup { segment: from.segment, protocol, own: endpoint, remote };
@@ -147,16 +147,16 @@ pub(crate) fn leave_if_needed<T: Trace>(
         }
         SnatPacketKind::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
         // A first fragment may hide the VXLAN port behind extension headers.
-        SnatPacketKind::Other => match Fragment::any(packet) {
+        SnatPacketKind::Other => match Fragment::of_any_protocol(packet) {
             Some(first) => tables.peers.find(first.ends.destination.address).is_some(),
             None => outbound_error(state, from, packet).is_some(),
         },
     };
-    if is_needed { leave::<T>(state, tables, from, exit, packet) } else { Continue(()) }
+    if needs_snat { leave::<T>(state, tables, from, exit, packet) } else { Continue(()) }
 }
 
 #[inline(always)]
-fn connect(
+fn find_or_create(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -169,7 +169,7 @@ fn connect(
     let lookup = SnatLookup { segment, protocol, own: endpoint, remote };
     let mac = ethernet_header(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
     if let Some(entry) = find(state, &lookup) {
-        entry.note(Event::of(flow.flags, true), state.tick);
+        entry.note(Event::of(flow.tcp_flags, true), state.tick);
         entry.move_to(mac);
         return Continue(entry.connection);
     }
@@ -248,7 +248,7 @@ pub fn arrive<T: Trace>(
             let entry =
                 state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
             let Some(entry) = entry else { return Continue(()) };
-            entry.note(Event::of(flow.flags, false), state.tick);
+            entry.note(Event::of(flow.tcp_flags, false), state.tick);
             let connection = entry.connection;
             let adjacency = endpoint_adjacency::<T>(state, tables, from, &connection, packet)?;
             let ends = Ends { destination: connection.backend, ..flow.ends };
@@ -298,13 +298,13 @@ fn endpoint_adjacency<T: Trace>(
     let Some((gateway, port)) = gateway.zip(known_port.or_else(learning_port)) else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     };
-    let floods = known_port.is_none();
-    if floods {
+    let is_flooded = known_port.is_none();
+    if is_flooded {
         state.tell::<T>(|| TraceEvent::Unknown(mac));
         anti_spoof::storm_control(state, from.port)?;
     }
     let adjacency =
-        Adjacency { macs: [gateway.mac, mac], egress: Egress { port, segment }, floods };
+        Adjacency { macs: [gateway.mac, mac], egress: Egress { port, segment }, is_flooded };
     enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
     Continue(adjacency)
 }
@@ -341,7 +341,7 @@ pub(super) fn apply_translation<T: Trace>(
     if let (Some(fragment), Some(l2)) = (fragment, ethernet_header(packet)) {
         let (ends, verdict) = (ends.without_ports(), Some(adjacency.verdict()));
         let translation =
-            fragments::Translation { ends, l2, returned: false, first_len: 0, verdict };
+            fragments::Translation { ends, l2, is_reflected: false, first_len: 0, verdict };
         state.fragments.record_first(
             fragment_key_segment(from.segment),
             &fragment,
@@ -360,11 +360,11 @@ pub(super) fn translate_later_fragment(
     fragment: &Fragment,
     packet: &mut Packet,
 ) -> Step {
-    let wait_port = matches!(from.port.role, Role::Endpoint(_)).then_some(from.id);
+    let quota_port = matches!(from.port.role, Role::Endpoint(_)).then_some(from.id);
     let fragment_state =
-        state.fragments.find(fragment_key_segment(from.segment), fragment, wait_port, state.now);
+        state.fragments.find(fragment_key_segment(from.segment), fragment, quota_port, state.now);
     let (translation, verdict) = match fragment_state {
-        Some(FragmentState::Translated(translation)) if translation.overlaps(fragment) => {
+        Some(FragmentState::Translated(translation)) if translation.overlaps_first(fragment) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
         Some(FragmentState::Translated(
@@ -375,7 +375,7 @@ pub(super) fn translate_later_fragment(
     };
     rewrite(packet, &fragment.headers, &fragment.ends, &translation.ends);
     decrement_ttl(packet);
-    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+    if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         *l2 = translation.l2;
     }
     Break(verdict)
@@ -384,7 +384,7 @@ pub(super) fn translate_later_fragment(
 #[inline(always)]
 pub(super) fn forward_to(adjacency: &Adjacency, packet: &mut Packet) -> Step {
     decrement_ttl(packet);
-    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+    if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         [l2.source, l2.destination] = adjacency.macs;
     }
     Break(adjacency.verdict())

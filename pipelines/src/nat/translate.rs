@@ -9,7 +9,7 @@ use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{ethernet, icmp, icmpv6, protocol, tcp};
 use zerocopy::FromBytes;
 
-use super::connect::{Request, connect};
+use super::connect::{Request, find_or_create};
 use super::published::RELAY_MAC;
 use super::{abort, client_snat, errors, published};
 use crate::bridge::host_port;
@@ -20,7 +20,7 @@ use crate::drops;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::fragment::Fragment;
-use crate::packet::headers::{at, has_bad_ipv4_header, layer4};
+use crate::packet::headers::{has_bad_ipv4_header, header_mut, layer4};
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 use crate::tables::conntrack::{
@@ -91,8 +91,8 @@ fn translate_flow<T: Trace>(
     flow: Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    if published::is_from_host(from, addresses) {
-        published::arrive::<T>(state, tables, services, from, addresses, flow, packet)
+    if published::is_relayed(from, addresses) {
+        published::receive_relayed::<T>(state, tables, services, from, addresses, flow, packet)
     } else if addresses.destination == from.gateway_mac {
         translate_request::<T>(state, tables, services, from, addresses, flow, packet)
     } else {
@@ -120,8 +120,8 @@ fn translate_error_or_fragment<T: Trace>(
         .has_backend_at(fragment.headers.protocol, fragment.ends.source.address)
         && !is_remote(tables, from, addresses.destination);
     if fragment.headers.l4.is_none() {
-        let needs_nat = is_for_gateway && services.listens_at(fragment.ends.destination.address)
-            || published::is_from_host(from, addresses);
+        let needs_nat = is_for_gateway && services.is_vip(fragment.ends.destination.address)
+            || published::is_relayed(from, addresses);
         return translate_later_fragment(
             state,
             from,
@@ -139,14 +139,14 @@ fn translate_error_or_fragment<T: Trace>(
         _ => None,
     };
     if (is_for_gateway || may_be_reply || verdict.is_some() || state.translated.is_some())
-        && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
+        && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
         let ends = Ends::read(packet.data(), &fragment.headers).unwrap_or(flow.ends);
-        let returned = matches!(step, Break(Verdict::Reply(_)));
+        let is_reflected = matches!(step, Break(Verdict::Reply(_)));
         let translation = fragments::Translation {
             ends: ends.without_ports(),
             l2,
-            returned,
+            is_reflected,
             first_len: 0,
             verdict,
         };
@@ -167,9 +167,9 @@ fn translate_later_fragment(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let can_wait = matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_));
-    let wait_port = (can_wait && (needs_nat || may_be_reply)).then_some(from.id);
-    let translation = match state.fragments.find(from.segment, &fragment, wait_port, state.now) {
-        Some(FragmentState::Translated(translation)) if translation.overlaps(&fragment) => {
+    let quota_port = (can_wait && (needs_nat || may_be_reply)).then_some(from.id);
+    let translation = match state.fragments.find(from.segment, &fragment, quota_port, state.now) {
+        Some(FragmentState::Translated(translation)) if translation.overlaps_first(&fragment) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
         Some(FragmentState::Translated(translation)) => translation,
@@ -180,13 +180,13 @@ fn translate_later_fragment(
         None | Some(FragmentState::Lost) => return Continue(addresses),
     };
     rewrite(packet, &fragment.headers, &fragment.ends, &translation.ends);
-    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+    if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         *l2 = translation.l2;
     }
     if let Some(verdict) = translation.verdict {
         return Break(verdict);
     }
-    if translation.returned {
+    if translation.is_reflected {
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
     }
     Continue(MacAddresses { destination: translation.l2.destination.to_u64(), ..addresses })
@@ -218,17 +218,17 @@ fn translate_request<T: Trace>(
     let Ends { source: client, destination } = flow.ends;
     let lookup = flow.lookup(from.segment, client, Target::ToService(destination));
     let listener = Listener { protocol: flow.protocol(), socket: destination };
-    let event = Event::of(flow.flags, true);
+    let event = Event::of(flow.tcp_flags, true);
     // A hairpinned reply is addressed to the VIP at the client's port. If a service's port range includes that, it looks like a request.
-    let is_syn = flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
-    let is_reply = || !is_syn && find_hairpin(state, from, &flow).is_some();
-    let service = || services.find(listener).filter(|_| !is_reply());
-    let is_sender = |mac: MacAddr| mac.to_u64() == addresses.source;
-    let request = Request { tables, lookup: &lookup, event, chosen_mac: None, next_hop: None };
-    let connection = connect(state, service, request, |backend| {
+    let is_syn = flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
+    let is_hairpin_reply = || !is_syn && find_hairpin(state, from, &flow).is_some();
+    let service = || services.find(listener).filter(|_| !is_hairpin_reply());
+    let is_source_mac = |mac: MacAddr| mac.to_u64() == addresses.source;
+    let request = Request { tables, lookup: &lookup, event, backend_mac: None, next_hop: None };
+    let connection = find_or_create(state, service, request, |backend| {
         // An endpoint with several addresses can hairpin only to the address that it sends from.
         let is_other_address =
-            is_sender(backend.station) && backend.socket.address != client.address;
+            is_source_mac(backend.station) && backend.socket.address != client.address;
         (!is_other_address).then_some(backend.station)
     });
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
@@ -237,13 +237,13 @@ fn translate_request<T: Trace>(
     };
     let Connection { source, service, backend, station: mac, .. } = connection;
     // A hairpinned packet needs SNAT, since a host discards packets from its own address.
-    let address = if is_sender(mac) { service.address } else { client.address };
-    let ends = Ends { source: Socket { address, port: source }, destination: backend };
+    let source_ip = if is_source_mac(mac) { service.address } else { client.address };
+    let ends = Ends { source: Socket { address: source_ip, port: source }, destination: backend };
     apply_translation::<T>(state, &connection, flow, ends, packet);
-    if is_sender(mac) {
-        return reflect(from, packet);
+    if is_source_mac(mac) {
+        return hairpin_to_sender(from, packet);
     }
-    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+    if let Some(l2) = header_mut::<ethernet::Header>(packet, 0) {
         l2.destination = mac;
     }
     Continue(MacAddresses { destination: mac.to_u64(), ..addresses })
@@ -261,7 +261,7 @@ fn translate_reply<T: Trace>(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let Ends { source: backend, destination } = flow.ends;
-    let event = Event::of(flow.flags, false);
+    let event = Event::of(flow.tcp_flags, false);
 
     let client = client_snat::original_client(
         state,
@@ -287,16 +287,16 @@ fn translate_reply<T: Trace>(
             Some(entry) => entry.note(event, state.tick),
             // The SYN-ACK that heddle sends to provoke a reset at the client is translated like a backend's reply.
             None if matches!(from.port.role, Role::Host(_)) => {}
-            None => return Break(abort::answer::<T>(state, from, &flow, packet)),
+            None => return Break(abort::reset_or_drop::<T>(state, from, &flow, packet)),
         }
         if mac.is_none() && !is_via_host_port(from, &connection) {
-            return published::leave::<T>(state, tables, from, &connection, flow, packet);
+            return published::translate_reply::<T>(state, tables, from, &connection, flow, packet);
         }
         let ends = Ends { source: connection.service, destination: connection.client };
         apply_translation::<T>(state, &connection, flow, ends, packet);
         let Some(mac) = mac else {
             published::set_macs(packet, [RELAY_MAC, MacAddr::from_u64(from.gateway_mac)]);
-            return Break(host_port::leave::<T>(state, tables, from, packet));
+            return Break(host_port::send_to_kernel::<T>(state, tables, from, packet));
         };
         published::set_macs(packet, [MacAddr::from_u64(from.gateway_mac), mac]);
         return Continue(MacAddresses { destination: mac.to_u64(), ..addresses });
@@ -306,7 +306,7 @@ fn translate_reply<T: Trace>(
     let connection = entry.connection;
     let ends = Ends { source: connection.service, destination: connection.client };
     apply_translation::<T>(state, &connection, flow, ends, packet);
-    reflect(from, packet)
+    hairpin_to_sender(from, packet)
 }
 
 /// Whether a connection whose client is not an endpoint has come from the host's kernel through the network's TAP: its destination is a VIP
@@ -326,7 +326,7 @@ fn find_hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> O
 }
 
 /// Sends a packet back out of its ingress port, from the gateway's MAC address.
-fn reflect(from: &Origin<'_>, packet: &mut Packet) -> Step<MacAddresses> {
+fn hairpin_to_sender(from: &Origin<'_>, packet: &mut Packet) -> Step<MacAddresses> {
     let gateway = MacAddr::from_u64(from.gateway_mac);
     // This cannot fail: the packet's IP header was read behind an Ethernet header.
     let _ = crate::packet::headers::address_to_sender(gateway, packet);
@@ -353,25 +353,25 @@ fn translate_bridged<T: Trace>(
         if has_moved() {
             return Continue(());
         }
-        entry.note(Event::of(flow.flags, false), state.tick);
+        entry.note(Event::of(flow.tcp_flags, false), state.tick);
         let connection = entry.connection;
         let ends = Ends { source: connection.service, destination: connection.client };
         if ends != flow.ends {
             apply_translation::<T>(state, &connection, flow, ends, packet);
         }
         if !connection.is_direct()
-            && let Some(l2) = at::<ethernet::Header>(packet, 0)
+            && let Some(l2) = header_mut::<ethernet::Header>(packet, 0)
         {
             l2.source = MacAddr::from_u64(from.gateway_mac);
         }
         return Continue(());
     }
-    if flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
+    if flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
         // A direct connection may reuse the addresses and ports of a load-balanced connection that has ended.
-        let reply = flow.lookup(from.segment, source, Target::FromBackend(destination));
-        state.connections.forget_ended(&reply, state.tick);
+        let reply_lookup = flow.lookup(from.segment, source, Target::FromBackend(destination));
+        state.connections.forget_ended(&reply_lookup, state.tick);
     } else if abort::ended_connection(state, from, &lookup).is_some() && !has_moved() {
-        return Break(abort::answer::<T>(state, from, &flow, packet));
+        return Break(abort::reset_or_drop::<T>(state, from, &flow, packet));
     }
     let listener = Listener { protocol: flow.protocol(), socket: destination };
     // Packets from peers are tracked by the peer, and the host stack's cannot clash with those of a service's client.
@@ -385,8 +385,8 @@ fn translate_bridged<T: Trace>(
 /// Whether a MAC address belongs to an endpoint on another host.
 #[inline(always)]
 pub(crate) fn is_remote(tables: &Tables, from: &Origin<'_>, mac: u64) -> bool {
-    let mac = Key::of_word(from.segment, mac);
-    let port = mac.and_then(|mac| tables.stations.find(mac));
+    let fdb_key = Key::of_word(from.segment, mac);
+    let port = fdb_key.and_then(|mac| tables.stations.find(mac));
     port.is_some_and(|port| matches!(tables.port(port).role, Role::Tunnel(_)))
 }
 
@@ -404,7 +404,7 @@ fn track_direct<T: Trace>(
     let lookup = flow.lookup(from.segment, client, Target::ToService(backend));
     let connection = match state.find(&lookup) {
         Some(entry) => {
-            entry.note(Event::of(flow.flags, true), state.tick);
+            entry.note(Event::of(flow.tcp_flags, true), state.tick);
             entry.connection
         }
         None => {
@@ -447,7 +447,7 @@ pub(crate) fn apply_translation<T: Trace>(
 ) {
     let Connection { service, backend, .. } = *connection;
     state.tell::<T>(|| TraceEvent::Balanced { service, backend });
-    let l2 = at::<ethernet::Header>(packet, 0).map(|l2| *l2);
+    let l2 = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2);
     rewrite(packet, &flow.headers, &flow.ends, &ends);
     state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old: flow.ends });
 }
@@ -457,7 +457,7 @@ pub(crate) struct Flow {
     pub(crate) headers: Headers,
     pub(crate) ends: Ends,
     /// The TCP flags; zero for other protocols.
-    pub(crate) flags: u8,
+    pub(crate) tcp_flags: u8,
 }
 
 impl Flow {
@@ -470,14 +470,14 @@ impl Flow {
     #[inline(always)]
     pub(crate) fn read(packet: &Packet, headers: Headers) -> Option<Self> {
         let ends = Ends::read(packet.data(), &headers)?;
-        let flags = match headers.protocol {
+        let tcp_flags = match headers.protocol {
             protocol::TCP => {
                 let segment = packet.data().get(headers.l4?..)?;
                 tcp::Header::ref_from_prefix(segment).ok()?.0.flags
             }
             _ => 0,
         };
-        Some(Self { headers, ends, flags })
+        Some(Self { headers, ends, tcp_flags })
     }
 
     #[inline(always)]

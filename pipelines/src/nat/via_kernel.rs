@@ -25,7 +25,7 @@ use crate::context::state::WorkerState;
 use crate::drops;
 use crate::packet::address::{Address, Socket};
 use crate::packet::fragment::Fragment;
-use crate::packet::headers::at;
+use crate::packet::headers::header_mut;
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 use crate::tables::Tables;
@@ -49,7 +49,7 @@ pub fn enter<T: Trace>(
     let (Some(slot), Some(exit)) = (Frontend::slot_of(target), &tables.exit) else {
         return Continue(());
     };
-    let Some((published, entry)) = tables.published.as_deref().zip(tables.host.entry(target))
+    let Some((published, entry)) = tables.published.as_deref().zip(tables.host.entry_for(target))
     else {
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
@@ -65,19 +65,19 @@ pub fn enter<T: Trace>(
 
 /// Sends a packet for the VIP and port of a published service to its backend. Other packets continue.
 #[inline(never)]
-pub(crate) fn enter_at_vip<T: Trace>(
+pub(crate) fn balance_at_vip<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
-    let locate = |parsed: NatPacket| {
-        let (protocol, vip) = parsed.request();
+    let find_frontend = |parsed: NatPacket| {
+        let (protocol, vip) = parsed.request_target();
         let frontend = from.services?.frontend_of(Listener { protocol, socket: vip })?;
-        let address = tables.host.entry(vip.address)?.address_of(frontend.slot);
+        let address = tables.host.entry_for(vip.address)?.address_of(frontend.slot);
         Some((parsed, Socket { address, port: frontend.port }, tables.published.as_deref()?))
     };
-    let Some((parsed, entry, published)) = NatPacket::of(packet).and_then(locate) else {
+    let Some((parsed, entry, published)) = NatPacket::of(packet).and_then(find_frontend) else {
         return Continue(());
     };
     let fragment = Fragment::of(packet);
@@ -87,30 +87,30 @@ pub(crate) fn enter_at_vip<T: Trace>(
     );
     let verdict = match published::balance::<T>(state, tables, published, from, packet) {
         Continue(()) => Verdict::Drop(drops::NO_BACKEND),
-        Break(Verdict::Reply(_)) => leave_at_vip(tables, from.segment, packet),
+        Break(Verdict::Reply(_)) => reply_from_vip(tables, from.segment, packet),
         Break(verdict) => verdict,
     };
     // Later fragments have no ports, so they reuse this translation, as for any VIP.
     if let (Some(fragment), Some(translated), Verdict::Forward(_)) =
         (fragment, Fragment::of(packet), verdict)
-        && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
+        && let Some(l2) = header_mut::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
         let (ends, verdict) = (translated.ends, Some(verdict));
-        let translation = Translation { ends, l2, returned: false, first_len: 0, verdict };
+        let translation = Translation { ends, l2, is_reflected: false, first_len: 0, verdict };
         state.fragments.record_first(from.segment, &fragment, translation, state.now);
     }
     Break(verdict)
 }
 
 /// Sends a published port's reply to the host's kernel, with its source rewritten to the service's VIP and port.
-pub(crate) fn leave_at_vip(tables: &Tables, segment: SegmentId, packet: &mut Packet) -> Verdict {
-    let locate = |parsed: NatPacket| {
+pub(crate) fn reply_from_vip(tables: &Tables, segment: SegmentId, packet: &mut Packet) -> Verdict {
+    let find_vip = |parsed: NatPacket| {
         let row = tables.segment(segment)?;
-        let (protocol, entry) = parsed.reply();
+        let (protocol, entry) = parsed.reply_source();
         let vip = row.services.as_ref()?.vip_of(Frontend::at(protocol, entry))?;
         Some((parsed, vip, row.gateway.as_ref()?.mac, tables.host_port(segment)?))
     };
-    let Some((parsed, vip, gateway, port)) = NatPacket::of(packet).and_then(locate) else {
+    let Some((parsed, vip, gateway, port)) = NatPacket::of(packet).and_then(find_vip) else {
         return Verdict::Drop(drops::STALE_EGRESS);
     };
     parsed.change(|ends| Ends { source: with_port_if_any(ends.source, vip), ..ends }, packet);
@@ -128,13 +128,13 @@ pub(crate) fn end_superseded_connection(
 ) -> Option<bool> {
     let (flow, services) = Flow::of(packet).zip(from.services).filter(|_| !probe::is_running())?;
     let Ends { source: client, destination: socket } = flow.ends;
-    let is_balanced = services.has_backend(Listener { protocol: flow.protocol(), socket });
-    if is_balanced || !state.connections.is_translated(socket.address, state.tick) {
+    let is_to_backend = services.has_backend(Listener { protocol: flow.protocol(), socket });
+    if is_to_backend || !state.connections.is_translated(socket.address, state.tick) {
         return None;
     }
-    let reply = flow.lookup(from.segment, client, Target::FromBackend(socket));
-    state.connections.forget_ended(&reply, state.tick);
-    let entry = state.connections.find(&reply, state.tick)?;
+    let reply_lookup = flow.lookup(from.segment, client, Target::FromBackend(socket));
+    state.connections.forget_ended(&reply_lookup, state.tick);
+    let entry = state.connections.find(&reply_lookup, state.tick)?;
     tables.is_entry(entry.connection.service.address).then(|| entry.end())
 }
 
@@ -146,10 +146,10 @@ const fn with_port_if_any(old: Socket, new: Socket) -> Socket {
 /// Hands a reply from a published port to the kernel by the shared link. The kernel undoes its DNAT.
 pub(crate) fn leave(tables: &Tables, exit: &KernelEgress, packet: &mut Packet) -> Verdict {
     if let Some(parsed) = NatPacket::of(packet) {
-        let service = parsed.reply().1.address;
-        let default_target = tables.host.entry(service).map(|Entry { target, .. }| target);
-        let target = default_target.filter(|_| Frontend::slot_of(service).is_none());
-        parsed.set_source(target.unwrap_or(service), packet);
+        let source_ip = parsed.reply_source().1.address;
+        let default_target = tables.host.entry_for(source_ip).map(|Entry { target, .. }| target);
+        let target = default_target.filter(|_| Frontend::slot_of(source_ip).is_none());
+        parsed.set_source(target.unwrap_or(source_ip), packet);
     }
     set_macs(packet, [exit.station, exit.next_hop]);
     Verdict::Forward(Egress { port: exit.port, segment: exit.segment })
@@ -177,7 +177,7 @@ impl NatPacket {
     }
 
     /// The protocol and the destination of a request, or of the connection that a client's error is about.
-    fn request(&self) -> (u8, Socket) {
+    fn request_target(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.destination),
             Self::Error(error) => (error.inner.protocol, error.quoted.source),
@@ -185,7 +185,7 @@ impl NatPacket {
     }
 
     /// The protocol and the source of a reply, or of the connection that a backend's error is about.
-    fn reply(&self) -> (u8, Socket) {
+    fn reply_source(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.source),
             Self::Error(error) => (error.inner.protocol, error.quoted.destination),
@@ -193,9 +193,9 @@ impl NatPacket {
     }
 
     fn set_destination(self, address: Address, packet: &mut Packet) {
-        let change =
+        let map_ends =
             |ends: Ends| Ends { destination: Socket { address, ..ends.destination }, ..ends };
-        self.change(change, packet);
+        self.change(map_ends, packet);
     }
 
     fn set_source(self, address: Address, packet: &mut Packet) {

@@ -159,15 +159,15 @@ impl Recorder {
         {
             return None;
         }
-        let captured = packet.len().min(*snaplen);
+        let captured_len = packet.len().min(*snaplen);
         if self.records.is_full()
-            || self.bytes.push_entire_slice(&packet.data()[..captured]).is_err()
+            || self.bytes.push_entire_slice(&packet.data()[..captured_len]).is_err()
         {
             self.missed[port.index()].add(1);
             return None;
         }
-        let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        let (len, captured) = (length(packet.len()), length(captured));
+        let saturate_u32 = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
+        let (len, captured) = (saturate_u32(packet.len()), saturate_u32(captured_len));
         Some(Record { at, port, event, offload: packet.offload, len, captured })
     }
 

@@ -28,7 +28,7 @@ impl Observers {
     }
 
     /// The port and the filter by which each observer selects packets.
-    pub(crate) fn selections(&self) -> impl Iterator<Item = (Option<PortId>, &Filter)> {
+    pub(crate) fn packet_filters(&self) -> impl Iterator<Item = (Option<PortId>, &Filter)> {
         let filters = self.teller.iter().map(|tracer| (None, tracer.filter()));
         filters
             .chain(self.recorder.iter().map(Recorder::spec).map(|spec| (spec.port, &spec.filter)))

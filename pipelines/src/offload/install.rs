@@ -117,8 +117,8 @@ impl Installer {
         packet: &mut Packet,
     ) -> Step<Verdict> {
         let (from, addresses) = classify_one(state, tables, packet);
-        walk::identify::<Untraced>(state, tables, &from, addresses, packet)?;
-        let is_cached = cache::admits(state, &from, 1);
+        walk::find_network::<Untraced>(state, tables, &from, addresses, packet)?;
+        let is_cached = cache::should_use(state, &from, 1);
         // Flows to such an egress cannot be offloaded. The reply flows were already checked when the decision was cached.
         let cannot_offload = |egress| self.devices.check_path(tables, from.id, egress).is_err();
         if is_cached && let Some(egress) = cache::forward(state, &from, packet, cannot_offload) {

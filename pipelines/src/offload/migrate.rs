@@ -58,7 +58,7 @@ fn balanced_connection(
         // The flow belongs to a published port whose traffic arrives through the host's kernel: see `nat::via_kernel`.
         Some(slot) => {
             if slot == 0 {
-                service.address = tables.host.entry(service.address)?.address;
+                service.address = tables.host.entry_for(service.address)?.address;
             }
             (services.published(Frontend::at(protocol, service))?, matched.stations()[0])
         }

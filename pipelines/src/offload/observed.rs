@@ -27,7 +27,7 @@ pub(super) fn is_selected(
                 || devices.end(tables, end).is_some_and(|(found, _)| found == port)
         })
     };
-    observers.selections().any(|(port, filter)| {
+    observers.packet_filters().any(|(port, filter)| {
         [port, filter.port].into_iter().flatten().all(uses_port)
             && ends.iter().any(|end| {
                 may_match_frame(filter, end) || may_match_tunnel(filter, tables, devices, end)

@@ -173,8 +173,8 @@ pub(crate) fn is_peer_endpoint(
         return false;
     }
     let Some(address) = source_ip.filter(|_| from.guarded) else { return !from.guarded };
-    let owner = tables.neighbors.find(Neighbor { segment: from.segment, address });
-    owner.is_some_and(|mac| mac.to_u64() == key.mac_word()) || is_unspecified(address)
+    let owner_mac = tables.neighbors.find(Neighbor { segment: from.segment, address });
+    owner_mac.is_some_and(|mac| mac.to_u64() == key.mac_word()) || is_unspecified(address)
 }
 
 /// Handles a frame that is not from one of the peer's endpoints. Frames from its kernel, relayed frames and snooped IGMP and MLD pass.
@@ -196,8 +196,8 @@ fn check_other_source(
         let Some(host) = from.host else { return drop(NO_HOST_STACK) };
         return Break(multicast::punt(state, from, host.port));
     }
-    let owner = tables.stations.find(key).filter(|_| addresses.source != from.gateway_mac);
-    let is_endpoint = owner == Some(from.id);
+    let owner_port = tables.stations.find(key).filter(|_| addresses.source != from.gateway_mac);
+    let is_endpoint = owner_port == Some(from.id);
     let is_allowed_snooping =
         if is_endpoint { multicast::is_heard } else { multicast::is_of_switch };
     let is_relayed = addresses.source == published::RELAY_MAC.to_u64() && from.services.is_some();
@@ -209,7 +209,7 @@ fn check_other_source(
         return Continue(());
     }
     if !is_endpoint {
-        state.note(bridge::misplaced(key, from, owner));
+        state.note(bridge::misplaced(key, from, owner_port));
     }
     drop(drops::SPOOFED_REMOTE)
 }
@@ -235,12 +235,12 @@ pub(crate) fn signals_congestion(outer: u8) -> bool {
 
 #[cold]
 fn mark_congestion(outer: u8, packet: &mut Packet) -> Option<()> {
-    let inner = class::of(packet);
-    let new_class = match (outer & ECN, inner & ECN) {
+    let inner_class = class::of(packet);
+    let new_class = match (outer & ECN, inner_class & ECN) {
         (CE, NOT_ECT) if matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6) => return None,
-        (CE, _) => inner | CE,
-        (ECT_1, ECT_0) => inner & !ECN | ECT_1,
-        _ => inner,
+        (CE, _) => inner_class | CE,
+        (ECT_1, ECT_0) => inner_class & !ECN | ECT_1,
+        _ => inner_class,
     };
     // Fails only for non-IP frames, which have no ECN field.
     let _ = class::set(packet, new_class);

@@ -66,9 +66,9 @@ pub(crate) fn run(
         });
     };
     if network.sealed {
-        return encrypted_run(state, port, tunnel, network, egress, packets);
+        return encrypt_packets(state, port, tunnel, network, egress, packets);
     }
-    let mut bytes = 0;
+    let mut sent_bytes = 0;
     packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch_headroom);
     for index in 0..packets.len() {
         if let Some(later_packet) = packets.get(index + PREFETCH_DISTANCE) {
@@ -81,15 +81,15 @@ pub(crate) fn run(
             encap::<Untraced>(state, tunnel, network, egress, packet)
         };
         if let Break(verdict) = emit() {
-            return Emitted { packets: index, bytes, refused: Some(verdict) };
+            return Emitted { packets: index, bytes: sent_bytes, refused: Some(verdict) };
         }
-        bytes += len;
+        sent_bytes += len;
     }
-    Emitted { packets: packets.len(), bytes, refused: None }
+    Emitted { packets: packets.len(), bytes: sent_bytes, refused: None }
 }
 
 #[inline(never)]
-fn encrypted_run(
+fn encrypt_packets(
     state: &mut WorkerState,
     port: &Port,
     tunnel: &Tunnel,
@@ -104,7 +104,7 @@ fn encrypted_run(
 /// Encrypts segments of the GSO packet `packet` into a batch of datagrams, and returns their number. On `None` the caller must emit the
 /// segments one by one, which also reports any drop reason.
 #[inline(never)]
-pub(crate) fn batch(
+pub(crate) fn encrypt_gso(
     state: &WorkerState,
     port: &Port,
     egress: Egress,
@@ -114,9 +114,9 @@ pub(crate) fn batch(
 ) -> Option<usize> {
     let Role::Tunnel(tunnel) = &port.role else { return None };
     let network = tunnel.network(egress.segment).filter(|network| network.sealed)?;
-    let (sa, underlay) = (tunnel.association(state.worker)?, &*tunnel.underlay);
+    let (sa, underlay) = (tunnel.outbound_sa(state.worker)?, &*tunnel.underlay);
     egress::fit(port, egress, packet).continue_value()?;
-    let (hop, fields) = headers(tunnel, network, packet).continue_value()?;
+    let (hop, fields) = select_headers(tunnel, network, packet).continue_value()?;
     hop.write(batch, fields, sa.gap(underlay))?;
     ipsec::seal_batch(sa, underlay, segments, batch)
 }
@@ -133,7 +133,7 @@ fn encrypt<T: Trace>(
     packets: &mut [Packet],
     check: impl Fn(&Packet) -> Step,
 ) -> Emitted {
-    let (sa, underlay) = (tunnel.association(state.worker), &*tunnel.underlay);
+    let (sa, underlay) = (tunnel.outbound_sa(state.worker), &*tunnel.underlay);
     let mut total = Emitted { packets: 0, bytes: 0, refused: None };
     packets.iter().take(GROUP_LEN).for_each(Packet::prefetch_surroundings);
     while total.refused.is_none() && total.packets < packets.len() {
@@ -141,9 +141,9 @@ fn encrypt<T: Trace>(
         let (group, next_group) = rest.split_at_mut(rest.len().min(GROUP_LEN));
         let Emitted { packets: count, bytes, refused } = Emitted::of(group, |packet| {
             check(packet)?;
-            let (hop, fields) = headers(tunnel, network, packet)?;
+            let (hop, fields) = select_headers(tunnel, network, packet)?;
             state.watched::<T>(|observers, now| observers.sent(egress.port, packet, now));
-            wrap::<T>(state, sa, underlay, hop, fields, packet)
+            write_vxlan_esp::<T>(state, sa, underlay, hop, fields, packet)
         });
         for (index, packet) in group[..count].iter_mut().enumerate() {
             if let Some(next) = next_group.get(index) {
@@ -169,21 +169,21 @@ fn encap<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     debug_assert!(!network.sealed, "an encrypted network's packet would leave in clear");
-    let (hop, fields) = headers(tunnel, network, packet)?;
+    let (hop, fields) = select_headers(tunnel, network, packet)?;
     state.watched::<T>(|observers, now| observers.sent(egress.port, packet, now));
-    write::<T>(state, hop, fields, 0, packet)?;
+    write_outer::<T>(state, hop, fields, 0, packet)?;
     state.watched::<T>(|observers, now| observers.sent(tunnel.underlay.id, packet, now));
     Continue(())
 }
 
 #[inline(always)]
-fn headers<'t>(
+fn select_headers<'t>(
     tunnel: &'t Tunnel,
     Network { vni, .. }: Network,
     packet: &Packet,
 ) -> Step<(&'t Template, PerPacket)> {
     let (flow, class) = flow::hash_and_class(packet);
-    let Some(hop) = tunnel.hop(flow) else { return drop(drops::NO_NEXT_HOP) };
+    let Some(hop) = tunnel.next_hop(flow) else { return drop(drops::NO_NEXT_HOP) };
     let checksum = tunnel.underlay.checksum;
     // CE becomes ECT(0), as in the kernel's VXLAN device (RFC 3168, 9.1.1).
     let class = class & !(class >> 1 & 1);
@@ -192,7 +192,7 @@ fn headers<'t>(
 
 /// Writes the outer headers, with a gap behind the IP header.
 #[inline(always)]
-fn write<T: Trace>(
+fn write_outer<T: Trace>(
     state: &mut WorkerState,
     hop: &Template,
     fields: PerPacket,
@@ -213,7 +213,7 @@ fn write<T: Trace>(
 
 /// Writes the VXLAN and ESP headers and the trailer. Without an SA the packet is dropped, never sent in clear.
 #[inline(always)]
-fn wrap<T: Trace>(
+fn write_vxlan_esp<T: Trace>(
     state: &mut WorkerState,
     sa: Option<&Outbound>,
     underlay: &Underlay,
@@ -222,7 +222,7 @@ fn wrap<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let Some(sa) = sa else { return drop(drops::NO_SA) };
-    write::<T>(state, hop, fields, sa.gap(underlay), packet)?;
+    write_outer::<T>(state, hop, fields, sa.gap(underlay), packet)?;
     if let Err(reason) = ipsec::wrap(sa, underlay, packet) {
         return drop(reason);
     }

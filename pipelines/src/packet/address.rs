@@ -101,7 +101,7 @@ pub struct Socket {
 
 impl Socket {
     #[inline(always)]
-    pub(crate) fn is(self, other: Self) -> bool {
+    pub(crate) fn equals(self, other: Self) -> bool {
         let ([a, b], [c, d]) = (self.address.to_words(), other.address.to_words());
         (a ^ c) | (b ^ d) | u64::from(self.port ^ other.port) == 0
     }
@@ -114,19 +114,19 @@ impl From<SocketAddr> for Socket {
 }
 
 /// An address as a number; an IPv4 address is mapped (RFC 4291, 2.5.5.2).
-pub(crate) fn bits(address: Address) -> u128 {
+pub(crate) fn to_bits(address: Address) -> u128 {
     u128::from_be_bytes(address.to_v6())
 }
 
 /// The network bits and the mask of a prefix.
-pub(crate) fn prefix((address, length): (IpAddr, u8)) -> (u128, u128) {
+pub(crate) fn network_and_mask((address, length): (IpAddr, u8)) -> (u128, u128) {
     let host_bits = if address.is_ipv4() { 32 } else { 128 } - u32::from(length);
     let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
-    (bits(address.into()) & mask, mask)
+    (to_bits(address.into()) & mask, mask)
 }
 
 /// Whether an address is unicast and routable beyond its link (RFC 1812, 5.3.7; RFC 4291, 2.5.6).
-pub(crate) fn is_routed(address: IpAddr) -> bool {
+pub(crate) fn is_routable(address: IpAddr) -> bool {
     match address {
         // 224 and above are multicast, class E and broadcast.
         IpAddr::V4(address) => {

@@ -26,8 +26,8 @@ pub(crate) fn hash_and_class(packet: &Packet) -> (u32, u8) {
 fn hash_ipv4(packet: &Packet) -> Option<(u32, u8)> {
     let (ip, _) = layer3::<ipv4::Header>(packet)?;
     let (source, destination) = (u32::from(ip.source()), u32::from(ip.destination()));
-    let ports = if ip.is_fragment() { 0 } else { ports(packet) };
-    Some((fold(u64::from(source) << 32 | u64::from(destination), ports), ip.type_of_service))
+    let ports = if ip.is_fragment() { 0 } else { port_word(packet) };
+    Some((mix_tuple(u64::from(source) << 32 | u64::from(destination), ports), ip.type_of_service))
 }
 
 #[inline(never)]
@@ -36,16 +36,16 @@ fn hash_non_ipv4(packet: &Packet) -> Option<(u32, u8)> {
         return Some((hash_macs(packet)?, 0));
     }
     let (ip, _) = layer3::<ipv6::Header>(packet)?;
-    let [a, b] = halves(ip.source_address);
-    let [c, d] = halves(ip.destination_address);
+    let [a, b] = split_u128(ip.source_address);
+    let [c, d] = split_u128(ip.destination_address);
     // The parser gives IPv6 fragments no transport offset, not even the first one.
     let addresses =
         a.wrapping_mul(GOLDEN_RATIO) ^ b.rotate_left(13) ^ c.rotate_left(31) ^ d.rotate_left(47);
-    Some((fold(addresses, ports(packet)), ip.class()))
+    Some((mix_tuple(addresses, port_word(packet)), ip.class()))
 }
 
 #[inline(always)]
-fn halves(octets: [u8; 16]) -> [u64; 2] {
+fn split_u128(octets: [u8; 16]) -> [u64; 2] {
     let bits = u128::from_be_bytes(octets);
     #[expect(clippy::cast_possible_truncation, reason = "one half, then the other")]
     let halves = [(bits >> 64) as u64, bits as u64];
@@ -54,7 +54,7 @@ fn halves(octets: [u8; 16]) -> [u64; 2] {
 
 /// Both ports as one word; zero for protocols without ports.
 #[inline(always)]
-fn ports(packet: &Packet) -> u32 {
+fn port_word(packet: &Packet) -> u32 {
     let l4 = usize::from(packet.layers.l4);
     match packet.layers.protocol {
         protocol::TCP | protocol::UDP | protocol::SCTP => {
@@ -70,12 +70,12 @@ fn hash_macs(packet: &Packet) -> Option<u32> {
     let [a, b, c, d, e, f, rest @ ..] = *macs;
     let [g, h, i, j, k, l] = rest;
     let source = u64::from_be_bytes([0, 0, g, h, i, j, k, l]);
-    Some(fold(u64::from_be_bytes([a, b, c, d, e, f, 0, 0]) ^ source, 0))
+    Some(mix_tuple(u64::from_be_bytes([a, b, c, d, e, f, 0, 0]) ^ source, 0))
 }
 
 /// Mixes addresses and ports so that every output bit depends on every input bit.
 #[inline(always)]
-fn fold(addresses: u64, ports: u32) -> u32 {
+fn mix_tuple(addresses: u64, ports: u32) -> u32 {
     let mixed =
         (addresses ^ u64::from(ports).wrapping_mul(GOLDEN_RATIO)).wrapping_mul(GOLDEN_RATIO);
     let mixed = (mixed ^ mixed >> 32).wrapping_mul(GOLDEN_RATIO);

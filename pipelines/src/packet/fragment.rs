@@ -23,11 +23,11 @@ pub(crate) struct Fragment {
 impl Fragment {
     /// Parses a fragment of a TCP, UDP or SCTP packet.
     pub(crate) fn of(packet: &Packet) -> Option<Self> {
-        Self::any(packet).filter(|fragment| has_ports(fragment.headers.protocol))
+        Self::of_any_protocol(packet).filter(|fragment| has_ports(fragment.headers.protocol))
     }
 
     /// Parses a fragment of any protocol.
-    pub(crate) fn any(packet: &Packet) -> Option<Self> {
+    pub(crate) fn of_any_protocol(packet: &Packet) -> Option<Self> {
         let (kind, l3) = (packet.layers.kind, usize::from(packet.layers.l3));
         let (offset, identification, protocol, l4, end) = match kind {
             Kind::Ipv4 => {

@@ -43,7 +43,7 @@ where
     split(bytes.get(offset..)?).map(|(header, _)| header)
 }
 
-pub(crate) fn at<T>(packet: &mut Packet, offset: u8) -> Option<&mut T>
+pub(crate) fn header_mut<T>(packet: &mut Packet, offset: u8) -> Option<&mut T>
 where
     T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
 {
@@ -52,7 +52,7 @@ where
 }
 
 pub(crate) fn address_to_sender(mac: MacAddr, packet: &mut Packet) -> Option<()> {
-    let header: &mut ethernet::Header = at(packet, 0)?;
+    let header: &mut ethernet::Header = header_mut(packet, 0)?;
     header.destination = header.source;
     header.source = mac;
     Some(())
@@ -74,13 +74,13 @@ pub(crate) const HOP_LIMIT: u8 = 64;
 pub(crate) fn decrement_ttl(packet: &mut Packet) {
     let l3 = packet.layers.l3;
     if packet.layers.kind == Kind::Ipv6 {
-        if let Some(ip) = at::<ipv6::Header>(packet, l3) {
+        if let Some(ip) = header_mut::<ipv6::Header>(packet, l3) {
             ip.hop_limit = ip.hop_limit.saturating_sub(1);
         }
-    } else if let Some(ip) = at::<ipv4::Header>(packet, l3) {
-        let old = Sum::word(u16::from(ip.time_to_live) << 8);
+    } else if let Some(ip) = header_mut::<ipv4::Header>(packet, l3) {
+        let old_sum = Sum::word(u16::from(ip.time_to_live) << 8);
         ip.time_to_live = ip.time_to_live.saturating_sub(1);
-        let new = Sum::word(u16::from(ip.time_to_live) << 8);
-        ip.header_checksum = checksum::update(ip.header_checksum, old, new);
+        let new_sum = Sum::word(u16::from(ip.time_to_live) << 8);
+        ip.header_checksum = checksum::update(ip.header_checksum, old_sum, new_sum);
     }
 }

@@ -27,7 +27,7 @@ pub enum IcmpCause {
 }
 
 impl IcmpCause {
-    pub(crate) const fn v4(self) -> (u8, u8) {
+    pub(crate) const fn type_code_v4(self) -> (u8, u8) {
         match self {
             Self::TooBig(_) => (icmp::DESTINATION_UNREACHABLE, icmp::FRAGMENTATION_NEEDED),
             Self::Expired => (icmp::TIME_EXCEEDED, 0),
@@ -37,7 +37,7 @@ impl IcmpCause {
         }
     }
 
-    pub(crate) const fn v6(self) -> (u8, u8) {
+    pub(crate) const fn type_code_v6(self) -> (u8, u8) {
         match self {
             Self::TooBig(_) => (icmpv6::PACKET_TOO_BIG, 0),
             Self::Expired => (icmpv6::TIME_EXCEEDED, 0),
@@ -61,7 +61,7 @@ const QUOTE_OFFSET: usize = 8;
 pub(crate) struct IcmpError {
     outer: Headers,
     /// The offset of the ICMP header.
-    message: usize,
+    icmp_offset: usize,
     /// The error's own IP addresses, with zero ports.
     pub(crate) ends: Ends,
     /// The headers of the quoted packet, which may be truncated.
@@ -72,16 +72,16 @@ pub(crate) struct IcmpError {
 impl IcmpError {
     pub(crate) fn of(packet: &Packet) -> Option<Self> {
         let layers = &packet.layers;
-        let (l3, message) = (usize::from(layers.l3), usize::from(layers.l4));
+        let (l3, icmp_offset) = (usize::from(layers.l3), usize::from(layers.l4));
         let frame = packet.data();
-        let kind = *frame.get(message)?;
+        let icmp_type = *frame.get(icmp_offset)?;
         let is_error = match layers.protocol {
             protocol::ICMP => matches!(
-                kind,
+                icmp_type,
                 icmp::DESTINATION_UNREACHABLE | icmp::TIME_EXCEEDED | icmp::PARAMETER_PROBLEM
             ),
             // ICMPv6 types below 128 are errors (RFC 4443, 2.1).
-            protocol::ICMPV6 => kind < 128,
+            protocol::ICMPV6 => icmp_type < 128,
             _ => false,
         };
         // No IP stack offloads the checksum of an ICMP error.
@@ -89,7 +89,7 @@ impl IcmpError {
             return None;
         }
         let outer = Headers { kind: layers.kind, l3, l4: None, protocol: layers.protocol };
-        let inner = quoted(frame, layers.kind, message + QUOTE_OFFSET)?;
+        let inner = quoted_headers(frame, layers.kind, icmp_offset + QUOTE_OFFSET)?;
         let ends = Ends::read(frame, &outer)?;
         let quoted = match inner.protocol {
             protocol::ICMP | protocol::ICMPV6 => Ends::of_echo(frame, &inner)?,
@@ -97,7 +97,7 @@ impl IcmpError {
         };
         // A valid error quotes a packet that its receiver sent.
         let quotes_receiver = quoted.source.address == ends.destination.address;
-        quotes_receiver.then_some(Self { outer, message, ends, inner, quoted })
+        quotes_receiver.then_some(Self { outer, icmp_offset, ends, inner, quoted })
     }
 
     /// Rewrites the error's addresses and the quoted addresses and ports, and updates the ICMP checksum.
@@ -106,17 +106,17 @@ impl IcmpError {
         // The range that can change: the quoted headers, whose transport checksum may be cut off.
         let end = self.inner.l4.unwrap_or(self.inner.l3) + tcp::HEADER_LEN;
         let range = self.inner.l3..end.min(frame.len());
-        let sum = |frame: &[u8]| Sum::of(frame.get(range.clone()).unwrap_or_default());
-        let old_sum = sum(frame);
+        let quote_sum = |frame: &[u8]| Sum::of(frame.get(range.clone()).unwrap_or_default());
+        let old_sum = quote_sum(frame);
         replace(frame, &self.inner, (&self.quoted, quoted), false);
-        let new_sum = sum(frame);
+        let new_sum = quote_sum(frame);
         replace(frame, &self.outer, (&self.ends, ends), false);
         let (old, new) = match self.outer.kind {
             Kind::Ipv4 => (old_sum, new_sum),
             // The ICMPv6 checksum covers a pseudo-header (RFC 4443, 2.3).
-            _ => (old_sum.combine(addresses(&self.ends)), new_sum.combine(addresses(ends))),
+            _ => (old_sum.combine(address_sum(&self.ends)), new_sum.combine(address_sum(ends))),
         };
-        if let Some(field) = frame.get_mut(self.message + 2..)
+        if let Some(field) = frame.get_mut(self.icmp_offset + 2..)
             && let Ok((field, _)) = U16::mut_from_prefix(field)
         {
             *field = checksum::update(*field, old, new);
@@ -124,13 +124,13 @@ impl IcmpError {
     }
 }
 
-fn addresses(ends: &Ends) -> Sum {
+fn address_sum(ends: &Ends) -> Sum {
     let sum = |end: Socket| Sum::of(&end.address.to_v6());
     sum(ends.source).combine(sum(ends.destination))
 }
 
 /// Parses the quoted packet at `l3`. The layer 4 offset is set only for protocols with ports or an echo identifier.
-fn quoted(frame: &[u8], kind: Kind, l3: usize) -> Option<Headers> {
+fn quoted_headers(frame: &[u8], kind: Kind, l3: usize) -> Option<Headers> {
     let packet = frame.get(l3..)?;
     let (protocol, l4) = match kind {
         Kind::Ipv4 => {

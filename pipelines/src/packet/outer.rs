@@ -326,12 +326,12 @@ impl Template {
     /// no headroom or the result is too long for an IP packet.
     #[inline(always)]
     pub fn write(&self, packet: &mut Packet, fields: PerPacket, gap: u16) -> Option<()> {
-        let datagram = u16::try_from(packet.len()).ok()?.checked_add(UDP_VXLAN_LEN)?;
+        let udp_len = u16::try_from(packet.len()).ok()?.checked_add(UDP_VXLAN_LEN)?;
         packet.push_front(u16::from(self.overhead()) + gap)?;
         let (frame, gap) = (packet.data_mut(), gap.into());
         match self {
-            Self::V4(headers) => write_v4(headers, frame, fields, gap, datagram),
-            Self::V6(headers) => write_v6(headers, frame, fields, gap, datagram),
+            Self::V4(headers) => write_v4(headers, frame, fields, gap, udp_len),
+            Self::V6(headers) => write_v6(headers, frame, fields, gap, udp_len),
         }
     }
 }
@@ -350,11 +350,11 @@ fn write_v4(
     ip.total_length = total_len.into();
     let delta = Sum::word(fields.class.into()).combine(Sum::word(total_len));
     ip.header_checksum = checksum::update(template.ip.header_checksum, Sum::default(), delta);
-    let pseudo = || {
+    let pseudo_sum = || {
         let (source, destination) = (template.ip.source_address, template.ip.destination_address);
         checksum::pseudo_v4(source, destination, protocol::UDP, datagram)
     };
-    write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo)
+    write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo_sum)
 }
 
 #[inline(always)]
@@ -368,11 +368,11 @@ fn write_v6(
     let (ip, rest) = copy_ethernet_and_ip_headers::<ipv6::Header>(template.as_bytes(), frame)?;
     ip.version_class_flow = (6 << 28 | u32::from(fields.class) << 20).into();
     ip.payload_length = datagram.into();
-    let pseudo = || {
+    let pseudo_sum = || {
         let (source, destination) = (&template.ip.source_address, &template.ip.destination_address);
         checksum::pseudo_v6(source, destination, protocol::UDP, datagram.into())
     };
-    write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo)
+    write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo_sum)
 }
 
 /// Copies a template's Ethernet and IP headers in one piece. Returns the new IP header and what follows.

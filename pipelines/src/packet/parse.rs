@@ -30,10 +30,10 @@ impl MacAddresses {
     #[inline(always)]
     pub(crate) fn of(header: &ethernet::Header) -> Self {
         // Loading two overlapping 64-bit words takes half the instructions of copying two 6-byte addresses.
-        let word = |at: usize| {
+        let word_at = |at: usize| {
             header.as_bytes()[at..].first_chunk().copied().map_or(0, u64::from_be_bytes)
         };
-        Self { destination: word(0) >> 16, source: word(4) & (u64::MAX >> 16) }
+        Self { destination: word_at(0) >> 16, source: word_at(4) & (u64::MAX >> 16) }
     }
 
     /// Whether the destination is multicast or broadcast.

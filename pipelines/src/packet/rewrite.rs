@@ -124,7 +124,7 @@ impl Ends {
     }
 
     #[inline(always)]
-    const fn addresses(&self) -> Sum {
+    const fn address_sum(&self) -> Sum {
         self.source.address.sum().combine(self.destination.address.sum())
     }
 
@@ -153,10 +153,10 @@ impl Ends {
 /// Replaces a packet's addresses and ports, and updates its checksums.
 #[inline(always)]
 pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
-    let start = headers.l4.and_then(|l4| u16::try_from(l4).ok());
+    let l4_offset = headers.l4.and_then(|l4| u16::try_from(l4).ok());
     // A partial checksum may belong to a packet that is tunnelled inside this one.
-    let is_partial =
-        packet.offload.checksum == Checksum::Partial && start == Some(packet.offload.csum_start);
+    let is_partial = packet.offload.checksum == Checksum::Partial
+        && l4_offset == Some(packet.offload.csum_start);
     replace(packet.data_mut(), headers, (old, new), is_partial);
 }
 
@@ -164,27 +164,27 @@ pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
 /// pseudo-header.
 #[inline(always)]
 pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), is_partial: bool) {
-    let addresses = [old.addresses(), new.addresses()];
+    let addresses = [old.address_sum(), new.address_sum()];
     if headers.kind == Kind::Ipv4 {
-        let Some(ip) = at::<ipv4::Header>(frame, headers.l3) else { return };
+        let Some(ip) = header_mut::<ipv4::Header>(frame, headers.l3) else { return };
         ip.source_address = new.source.address.to_v4();
         ip.destination_address = new.destination.address.to_v4();
         ip.header_checksum = checksum::update(ip.header_checksum, addresses[0], addresses[1]);
     } else {
-        let Some(ip) = at::<ipv6::Header>(frame, headers.l3) else { return };
+        let Some(ip) = header_mut::<ipv6::Header>(frame, headers.l3) else { return };
         ip.source_address = new.source.address.to_v6();
         ip.destination_address = new.destination.address.to_v6();
     }
     let Some(l4) = headers.l4 else { return };
-    let Some(ports) = at::<Ports>(frame, l4) else { return };
+    let Some(ports) = header_mut::<Ports>(frame, l4) else { return };
     // SCTP's checksum covers the ports but no addresses (RFC 9260, 6.8), so its ports are left unchanged.
-    let field = match headers.protocol {
+    let csum_offset = match headers.protocol {
         protocol::TCP => l4 + usize::from(tcp::CHECKSUM_OFFSET),
         protocol::UDP => l4 + usize::from(udp::CHECKSUM_OFFSET),
         _ => return rewrite_echo_identifier(frame, headers, addresses, old, new, is_partial),
     };
     (ports.source, ports.destination) = (new.source.port.into(), new.destination.port.into());
-    let Some(sum) = at::<U16>(frame, field) else { return };
+    let Some(sum) = header_mut::<U16>(frame, csum_offset) else { return };
     if is_partial {
         *sum = checksum::update_partial(*sum, addresses[0], addresses[1]);
         return;
@@ -214,11 +214,11 @@ fn rewrite_echo_identifier(
     let (Some(l4), protocol::ICMP | protocol::ICMPV6) = (headers.l4, headers.protocol) else {
         return;
     };
-    let Some(echo) = at::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN) else { return };
+    let Some(echo) = header_mut::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN) else { return };
     // An echo's identifier is stored as the requester's port and the other port is zero, so ORing them yields it.
     let identifiers = [old, new].map(|ends| ends.source.port | ends.destination.port);
     echo.identifier = identifiers[1].into();
-    let Some(header) = at::<icmp::Header>(frame, l4) else { return };
+    let Some(header) = header_mut::<icmp::Header>(frame, l4) else { return };
     let is_v6 = headers.protocol == protocol::ICMPV6;
     if is_partial {
         if is_v6 {
@@ -232,7 +232,7 @@ fn rewrite_echo_identifier(
 }
 
 #[inline(always)]
-fn at<T>(bytes: &mut [u8], offset: usize) -> Option<&mut T>
+fn header_mut<T>(bytes: &mut [u8], offset: usize) -> Option<&mut T>
 where
     T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
 {

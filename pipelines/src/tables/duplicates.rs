@@ -58,14 +58,14 @@ pub struct DuplicateRecord {
 #[derive(Debug)]
 pub struct DuplicateLog {
     sets: Box<[[Slot; WAYS]]>,
-    missed: Counter,
+    missed_events: Counter,
 }
 
 /// The storage of one event, as five words: the seqlock's sequence number, the MAC key, the ports and outcome, the count, and the times.
 #[derive(Debug, Default)]
 struct Slot([AtomicU64; 5]);
 
-const SEQUENCE: usize = 0;
+const SEQUENCE_WORD: usize = 0;
 const KEY: usize = 1;
 const PORTS: usize = 2;
 const COUNT: usize = 3;
@@ -81,7 +81,7 @@ const NO_PORT: PortId = PortId(u16::MAX);
 impl Default for DuplicateLog {
     fn default() -> Self {
         let sets = (0..SETS).map(|_| std::array::from_fn(|_| Slot::default())).collect();
-        Self { sets, missed: Counter::default() }
+        Self { sets, missed_events: Counter::default() }
     }
 }
 
@@ -89,17 +89,17 @@ impl DuplicateLog {
     /// Records an event. Only the worker that owns the log may call this.
     #[cold]
     pub fn note(&self, event: DuplicateEvent, now: Tick) {
-        let set = self.set(&event);
-        let is_same = |slot: &&Slot| slot.read().is_some_and(|record| record.matches(&event));
-        if let Some(slot) = set.iter().find(is_same) {
-            return slot.write(&event, slot.word(COUNT) + 1, now);
+        let set = self.bucket_of(&event);
+        let matches_event = |slot: &&Slot| slot.read().is_some_and(|record| record.matches(&event));
+        if let Some(slot) = set.iter().find(matches_event) {
+            return slot.write(&event, slot.load_word(COUNT) + 1, now);
         }
         let is_stale = |slot: &&Slot| {
             slot.read().is_none_or(|record| record.last.age(now) >= RETENTION_SECONDS)
         };
         match set.iter().find(is_stale) {
             Some(slot) => slot.write(&event, 1, now),
-            None => self.missed.add(1),
+            None => self.missed_events.add(1),
         }
     }
 
@@ -112,10 +112,10 @@ impl DuplicateLog {
 
     /// The number of events that found no free slot.
     pub fn missed(&self) -> u64 {
-        self.missed.read()
+        self.missed_events.read()
     }
 
-    fn set(&self, event: &DuplicateEvent) -> &[Slot; WAYS] {
+    fn bucket_of(&self, event: &DuplicateEvent) -> &[Slot; WAYS] {
         let word = event.key.word() ^ u64::from(event.seen_at.0) << 32;
         let hash = (word ^ word >> 29).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         &self.sets[usize::try_from(hash).unwrap_or(0) % self.sets.len()]
@@ -129,7 +129,7 @@ impl DuplicateRecord {
 }
 
 impl Slot {
-    fn word(&self, index: usize) -> u64 {
+    fn load_word(&self, index: usize) -> u64 {
         self.0[index].load(Ordering::Relaxed)
     }
 
@@ -143,47 +143,48 @@ impl Slot {
         let owner = owner.unwrap_or(NO_PORT);
         let ports = u64::from(seen_at.0) << 48 | u64::from(owner.0) << 32 | kind;
         let times = u64::from(until) << 32 | u64::from(now.0);
-        let sequence = self.word(SEQUENCE);
-        self.0[SEQUENCE].store(sequence.wrapping_add(1), Ordering::Relaxed);
+        let sequence = self.load_word(SEQUENCE_WORD);
+        self.0[SEQUENCE_WORD].store(sequence.wrapping_add(1), Ordering::Relaxed);
         fence(Ordering::Release);
         for (index, word) in [(KEY, key.word()), (PORTS, ports), (COUNT, count), (TIMES, times)] {
             self.0[index].store(word, Ordering::Relaxed);
         }
-        self.0[SEQUENCE].store(sequence.wrapping_add(2), Ordering::Release);
+        self.0[SEQUENCE_WORD].store(sequence.wrapping_add(2), Ordering::Release);
     }
 
     /// The slot's record; `None` if it is empty or being written.
     fn read(&self) -> Option<DuplicateRecord> {
-        let sequence = self.0[SEQUENCE].load(Ordering::Acquire);
-        let [key, ports, count, times] = [KEY, PORTS, COUNT, TIMES].map(|index| self.word(index));
+        let sequence = self.0[SEQUENCE_WORD].load(Ordering::Acquire);
+        let [key, ports, count, times] =
+            [KEY, PORTS, COUNT, TIMES].map(|index| self.load_word(index));
         fence(Ordering::Acquire);
-        if !sequence.is_multiple_of(2) || self.word(SEQUENCE) != sequence {
+        if !sequence.is_multiple_of(2) || self.load_word(SEQUENCE_WORD) != sequence {
             return None;
         }
         Some(DuplicateRecord {
             sighting: DuplicateEvent {
                 key: Key::from_word(key)?,
-                seen_at: port(ports >> 48),
-                belongs: Some(port(ports >> 32)).filter(|port| *port != NO_PORT),
+                seen_at: unpack_port(ports >> 48),
+                belongs: Some(unpack_port(ports >> 32)).filter(|port| *port != NO_PORT),
                 outcome: match ports & 0xff {
                     0 => Outcome::Moved,
-                    1 => Outcome::Damped(tick(times >> 32)),
+                    1 => Outcome::Damped(unpack_tick(times >> 32)),
                     _ => Outcome::Misplaced,
                 },
             },
             count,
-            last: tick(times),
+            last: unpack_tick(times),
         })
     }
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "a field has 16 bits")]
-const fn port(field: u64) -> PortId {
+const fn unpack_port(field: u64) -> PortId {
     PortId(field as u16)
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "a field has 32 bits")]
-const fn tick(field: u64) -> Tick {
+const fn unpack_tick(field: u64) -> Tick {
     Tick(field as u32)
 }
 

@@ -35,7 +35,7 @@ pub trait Value: Copy + fmt::Debug {
 pub struct Map<K, V, const WAYS: usize> {
     buckets: Pages<Bucket<K, V, WAYS>>,
     /// The base-2 logarithm of the number of buckets; at least 1.
-    bits: u32,
+    bucket_bits: u32,
     seed: u64,
     len: usize,
 }
@@ -47,32 +47,32 @@ struct Bucket<K, V, const WAYS: usize> {
     keys: [K; WAYS],
     values: [V; WAYS],
     /// The number of entries that have overflowed past this bucket. It saturates at 255, and then stays there.
-    overflows: u8,
+    overflow_count: u8,
 }
 
 impl<K: Key, V: Value, const WAYS: usize> Default for Bucket<K, V, WAYS> {
     fn default() -> Self {
-        Self { keys: [K::VACANT; WAYS], values: [V::VACANT; WAYS], overflows: 0 }
+        Self { keys: [K::VACANT; WAYS], values: [V::VACANT; WAYS], overflow_count: 0 }
     }
 }
 
 impl<K: Key, V: Value, const WAYS: usize> Bucket<K, V, WAYS> {
     /// The slot that holds `key`. `K::VACANT` finds the first free slot.
-    fn slot(&self, key: K) -> Option<usize> {
+    fn find_slot(&self, key: K) -> Option<usize> {
         self.keys.iter().position(|&other| other == key)
     }
 
     /// The first slot whose key resembles `key`. Branch-free, since the result cannot be predicted.
     #[inline(always)]
-    fn candidate(&self, key: K) -> Option<usize> {
+    fn candidate_slot(&self, key: K) -> Option<usize> {
         let select =
             |found, way: usize| select_unpredictable(self.keys[way].resembles(key), way, found);
         Some((0..WAYS).rev().fold(WAYS, select)).filter(|&way| way < WAYS)
     }
 
     /// Removes an entry, and moves the last one into its slot.
-    fn take(&mut self, slot: usize) -> V {
-        let last = self.slot(K::VACANT).unwrap_or(WAYS) - 1;
+    fn swap_remove(&mut self, slot: usize) -> V {
+        let last = self.find_slot(K::VACANT).unwrap_or(WAYS) - 1;
         let value = self.values[slot];
         (self.keys[slot], self.values[slot]) = (self.keys[last], self.values[last]);
         (self.keys[last], self.values[last]) = (K::VACANT, V::VACANT);
@@ -92,7 +92,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
     /// It must also use all 64 bits, in tests too: keys are multiplied by it, so a small seed makes insertion
     /// quadratic.
     pub fn new(seed: u64) -> Self {
-        Self { buckets: Pages::default(), bits: 1, seed: seed | 1, len: 0 }
+        Self { buckets: Pages::default(), bucket_bits: 1, seed: seed | 1, len: 0 }
     }
 
     /// The number of entries.
@@ -107,14 +107,14 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
 
     /// The base-2 logarithm of the number of buckets.
     pub fn bits(&self) -> u32 {
-        self.bits
+        self.bucket_bits
     }
 
     /// Prefetches the bucket of `key`.
     #[inline(always)]
     pub fn prefetch(&self, key: K) {
         if !self.is_empty()
-            && let Some(bucket) = self.buckets.row(self.bucket(key))
+            && let Some(bucket) = self.buckets.row(self.home_bucket(key))
         {
             prefetch(bucket);
         }
@@ -126,10 +126,10 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         if self.is_empty() {
             return None;
         }
-        let bucket = self.buckets.row(self.bucket(key))?;
-        match bucket.candidate(key) {
+        let bucket = self.buckets.row(self.home_bucket(key))?;
+        match bucket.candidate_slot(key) {
             Some(slot) if bucket.keys[slot] == key => Some(bucket.values[slot]),
-            None if bucket.overflows == 0 => None,
+            None if bucket.overflow_count == 0 => None,
             _ => self.find_overflowed(key),
         }
     }
@@ -147,7 +147,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
             self.buckets.row_mut(index).values[slot] = value;
             return;
         }
-        if (self.len + 1) * 4 > (WAYS << self.bits) * 3 {
+        if (self.len + 1) * 4 > (WAYS << self.bucket_bits) * 3 {
             self.grow();
         }
         self.insert_new(key, value);
@@ -156,14 +156,14 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
     /// Removes an entry, and returns its value.
     pub fn remove(&mut self, key: K) -> Option<V> {
         let (index, slot) = self.locate(key)?;
-        let mut skipped_index = self.bucket(key);
+        let mut skipped_index = self.home_bucket(key);
         while skipped_index != index {
             let bucket = self.buckets.row_mut(skipped_index);
-            bucket.overflows -= u8::from(bucket.overflows < u8::MAX);
-            skipped_index = self.next(skipped_index);
+            bucket.overflow_count -= u8::from(bucket.overflow_count < u8::MAX);
+            skipped_index = self.next_bucket(skipped_index);
         }
         self.len -= 1;
-        Some(self.buckets.row_mut(index).take(slot))
+        Some(self.buckets.row_mut(index).swap_remove(slot))
     }
 
     /// All entries, in no order.
@@ -182,50 +182,50 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
     }
 
     fn locate(&self, key: K) -> Option<(usize, usize)> {
-        let mut index = self.bucket(key);
+        let mut index = self.home_bucket(key);
         // Visit each bucket at most once, even if all have overflowed.
-        for _ in 0..1usize << self.bits {
+        for _ in 0..1usize << self.bucket_bits {
             let bucket = self.buckets.row(index)?;
-            if let Some(slot) = bucket.slot(key) {
+            if let Some(slot) = bucket.find_slot(key) {
                 return Some((index, slot));
             }
-            if bucket.overflows == 0 {
+            if bucket.overflow_count == 0 {
                 return None;
             }
-            index = self.next(index);
+            index = self.next_bucket(index);
         }
         None
     }
 
     fn insert_new(&mut self, key: K, value: V) {
-        let mut index = self.bucket(key);
+        let mut index = self.home_bucket(key);
         loop {
             let bucket = self.buckets.row_mut(index);
-            if let Some(slot) = bucket.slot(K::VACANT) {
+            if let Some(slot) = bucket.find_slot(K::VACANT) {
                 (bucket.keys[slot], bucket.values[slot]) = (key, value);
                 self.len += 1;
                 return;
             }
-            bucket.overflows = bucket.overflows.saturating_add(1);
-            index = self.next(index);
+            bucket.overflow_count = bucket.overflow_count.saturating_add(1);
+            index = self.next_bucket(index);
         }
     }
 
     fn grow(&mut self) {
-        let mut new_table = Self { bits: self.bits + 1, ..Self::new(self.seed) };
+        let mut new_table = Self { bucket_bits: self.bucket_bits + 1, ..Self::new(self.seed) };
         self.iter().for_each(|(key, value)| new_table.insert_new(key, value));
         *self = new_table;
     }
 
-    fn next(&self, index: usize) -> usize {
-        (index + 1) & ((1 << self.bits) - 1)
+    fn next_bucket(&self, index: usize) -> usize {
+        (index + 1) & ((1 << self.bucket_bits) - 1)
     }
 
     /// The index of a key's first bucket, from the upper bits of its hash, which multiplication mixes best.
     #[inline(always)]
-    fn bucket(&self, key: K) -> usize {
+    fn home_bucket(&self, key: K) -> usize {
         #[expect(clippy::cast_possible_truncation, reason = "at most `bits` bits are left")]
-        let bucket = (key.mix(self.seed) >> (64 - self.bits)) as usize;
+        let bucket = (key.mix(self.seed) >> (64 - self.bucket_bits)) as usize;
         bucket
     }
 }

@@ -13,9 +13,9 @@ use crate::packet::rewrite::Ends;
 use crate::tables::maglev::mix;
 
 /// The number of fragmented packets that are tracked at a time. On a collision the newer one wins.
-const ROWS: usize = 256;
+const MAX_DATAGRAMS: usize = 256;
 /// The reassembly timeout (RFC 1122, 3.3.2).
-const LIFETIME: Nanos = Nanos(60 * Nanos::SECOND.0);
+const REASSEMBLY_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How long a fragment that arrives before the first one waits for it.
 const REORDER_TIMEOUT: Nanos = Nanos::SECOND;
 /// The maximum number of datagrams that wait for their first fragments, in total and per port.
@@ -24,10 +24,10 @@ const MAX_WAITING_PER_PORT: usize = 16;
 
 /// One worker's table of fragmented packets and their NAT translations.
 pub struct Fragments {
-    rows: Box<[Option<Row>]>,
+    datagrams: Box<[Option<Row>]>,
     waiting: Vec<WaitingDatagram>,
     /// When the engine must retry the fragments that wait for a first fragment.
-    due: Nanos,
+    retry_at: Nanos,
 }
 
 #[derive(Clone, Copy)]
@@ -60,7 +60,7 @@ pub(crate) struct Translation {
     /// The rewritten Ethernet header.
     pub(crate) l2: ethernet::Header,
     /// Whether the fragment was sent back out of its ingress port.
-    pub(crate) returned: bool,
+    pub(crate) is_reflected: bool,
     /// The payload length of the first fragment. Later fragments must start at or beyond it.
     pub(crate) first_len: u16,
     /// The final verdict, for a packet to or from an external host.
@@ -79,9 +79,9 @@ pub(crate) enum FragmentState {
 impl Default for Fragments {
     fn default() -> Self {
         Self {
-            rows: vec![None; ROWS].into(),
+            datagrams: vec![None; MAX_DATAGRAMS].into(),
             waiting: Vec::with_capacity(MAX_WAITING),
-            due: Nanos(0),
+            retry_at: Nanos(0),
         }
     }
 }
@@ -96,55 +96,55 @@ impl Fragments {
     ) {
         let (key, translation) =
             (first.key(segment), Translation { first_len: first.length, ..translation });
-        self.rows[key.row()] = Some(Row { key, recorded_at: now, translation });
+        self.datagrams[key.table_index()] = Some(Row { key, recorded_at: now, translation });
         let key = first.key(SegmentId::NONE);
         if let Some(index) = self.waiting.iter().position(|waiting| waiting.key == key) {
             self.waiting.swap_remove(index);
-            self.due = Nanos(0);
+            self.retry_at = Nanos(0);
         }
     }
 
-    /// Looks up a non-first fragment. Without a translation yet, it may wait within the quota of `wait_port`.
+    /// Looks up a non-first fragment. Without a translation yet, it may wait within the quota of `quota_port`.
     pub(crate) fn find(
         &mut self,
         segment: SegmentId,
         fragment: &Fragment,
-        wait_port: Option<PortId>,
+        quota_port: Option<PortId>,
         now: Nanos,
     ) -> Option<FragmentState> {
         let key = fragment.key(segment);
-        let row = self.rows[key.row()]
-            .filter(|row| row.key == key && now.since(row.recorded_at) < LIFETIME);
+        let row = self.datagrams[key.table_index()]
+            .filter(|row| row.key == key && now.since(row.recorded_at) < REASSEMBLY_TIMEOUT);
         if let Some(row) = row {
             return Some(FragmentState::Translated(row.translation));
         }
-        let deadline = self.deadline(fragment.key(SegmentId::NONE), wait_port?, now);
+        let deadline = self.wait_deadline(fragment.key(SegmentId::NONE), quota_port?, now);
         let Some(deadline) = deadline.filter(|deadline| now < *deadline) else {
             return Some(FragmentState::Lost);
         };
-        self.due = self.due.min(deadline);
+        self.retry_at = self.retry_at.min(deadline);
         Some(FragmentState::Waiting)
     }
 
-    pub(crate) const fn due(&self) -> Nanos {
-        self.due
+    pub(crate) const fn retry_at(&self) -> Nanos {
+        self.retry_at
     }
 
     /// Notes that the waiting fragments are being retried. Those that keep waiting set the next due time.
-    pub(crate) fn release(&mut self, now: Nanos) {
-        self.due = Nanos(now.0 + REORDER_TIMEOUT.0);
+    pub(crate) fn begin_retry(&mut self, now: Nanos) {
+        self.retry_at = Nanos(now.0 + REORDER_TIMEOUT.0);
     }
 
     /// The time until which a datagram's fragments wait for the first one; `None` if too many datagrams are waiting.
-    fn deadline(&mut self, key: Key, port: PortId, now: Nanos) -> Option<Nanos> {
+    fn wait_deadline(&mut self, key: Key, port: PortId, now: Nanos) -> Option<Nanos> {
         // An entry is kept past its deadline, because otherwise the datagram's held fragments would start a new wait when they are retried.
         self.waiting.retain(|waiting| now.since(waiting.deadline) < REORDER_TIMEOUT);
         if let Some(waiting) = self.waiting.iter().find(|waiting| waiting.key == key) {
             return Some(waiting.deadline);
         }
-        let port_count = self.waiting.iter().filter(|waiting| waiting.port == port).count();
+        let port_waiters = self.waiting.iter().filter(|waiting| waiting.port == port).count();
         let deadline = Nanos(now.0 + REORDER_TIMEOUT.0);
-        (self.waiting.len() < MAX_WAITING && port_count < MAX_WAITING_PER_PORT).then(|| {
+        (self.waiting.len() < MAX_WAITING && port_waiters < MAX_WAITING_PER_PORT).then(|| {
             self.waiting.push(WaitingDatagram { key, port, deadline });
             deadline
         })
@@ -152,7 +152,7 @@ impl Fragments {
 }
 
 impl Translation {
-    pub(crate) const fn overlaps(&self, fragment: &Fragment) -> bool {
+    pub(crate) const fn overlaps_first(&self, fragment: &Fragment) -> bool {
         fragment.offset < self.first_len
     }
 }
@@ -165,10 +165,10 @@ impl Fragment {
 }
 
 impl Key {
-    fn row(&self) -> usize {
+    fn table_index(&self) -> usize {
         let words = [self.ends.source, self.ends.destination].map(|end| end.address.to_words());
         let mixed =
             words.iter().flatten().fold(self.identification.into(), |hash, word| mix(hash ^ word));
-        usize::try_from(mixed % ROWS as u64).unwrap_or_default()
+        usize::try_from(mixed % MAX_DATAGRAMS as u64).unwrap_or_default()
     }
 }

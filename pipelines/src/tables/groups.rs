@@ -92,7 +92,7 @@ impl Groups {
             }
             return true;
         }
-        let Some(slot) = old_list.or_else(|| self.allocate()) else { return false };
+        let Some(slot) = old_list.or_else(|| self.allocate_list()) else { return false };
         *self.lists.row_mut(slot.into()) = Slot::Taken(ports.into());
         self.keys.insert(group, List(slot));
         true
@@ -103,7 +103,7 @@ impl Groups {
         self.keys.iter().map(|(group, list)| (group, self.ports(list)))
     }
 
-    fn allocate(&mut self) -> Option<u16> {
+    fn allocate_list(&mut self) -> Option<u16> {
         if let Some(list) = self.first_free {
             let Some(&Slot::Free(next)) = self.lists.row(list.into()) else { return None };
             self.first_free = next;
@@ -124,7 +124,7 @@ impl Tables {
         match (self.segment(segment), list) {
             (None, _) => 0,
             (Some(row), List::ALL) => row.members.len(),
-            (Some(row), list) => row.open().len() + self.groups.ports(list).len(),
+            (Some(row), list) => row.all_group_ports().len() + self.groups.ports(list).len(),
         }
     }
 
@@ -141,18 +141,18 @@ impl Tables {
 
     #[inline(never)]
     fn member_port(&self, row: &Segment, list: List, index: usize) -> Option<PortId> {
-        let open = row.open();
-        if let Some(port) = open.get(index) {
+        let all_group_ports = row.all_group_ports();
+        if let Some(port) = all_group_ports.get(index) {
             return Some(*port);
         }
-        let port = *self.groups.ports(list).get(index - open.len())?;
-        open.binary_search(&port).is_err().then_some(port)
+        let port = *self.groups.ports(list).get(index - all_group_ports.len())?;
+        all_group_ports.binary_search(&port).is_err().then_some(port)
     }
 }
 
 impl Segment {
     #[inline]
-    fn open(&self) -> &[PortId] {
+    fn all_group_ports(&self) -> &[PortId] {
         self.snooping.as_ref().map_or(&[], |snooping| &snooping.open)
     }
 }

@@ -45,7 +45,7 @@ impl HostLink {
     /// The routed subnet that contains an address, and its network.
     pub fn route(&self, address: Address) -> Option<&(Subnet, SegmentId)> {
         let index = self.routes.partition_point(|(subnet, _)| subnet.first() <= address);
-        self.routes[..index].last().filter(|(subnet, _)| subnet.has(address))
+        self.routes[..index].last().filter(|(subnet, _)| subnet.contains(address))
     }
 
     /// Whether the host's route to an address leads into this network.
@@ -59,7 +59,7 @@ impl HostLink {
     }
 
     /// This host's published-port addresses for the IP version of `address`.
-    pub(crate) fn entry(&self, address: Address) -> Option<Entry> {
+    pub(crate) fn entry_for(&self, address: Address) -> Option<Entry> {
         self.entries.iter().copied().find(|entry| entry.target.is_v4() == address.is_v4())
     }
 }

@@ -35,72 +35,72 @@ pub struct Candidate {
 
 /// A candidate's order of preference over the slots.
 struct Permutation {
-    number: u16,
+    backend_index: u16,
     offset: u32,
-    step: u32,
+    skip: u32,
     weight: u32,
 }
 
-const FREE: u16 = u16::MAX;
+const FREE_SLOT: u16 = u16::MAX;
 
 impl Ring {
     /// Builds the table; `None` if no candidate has a weight.
     pub fn new(candidates: &[Candidate]) -> Option<Self> {
-        (candidates.len() < usize::from(FREE)).then_some(())?;
+        (candidates.len() < usize::from(FREE_SLOT)).then_some(())?;
         let mut weighted_candidates: Vec<_> =
             (0..).zip(candidates).filter(|(_, candidate)| candidate.weight > 0).collect();
         // Sort by identity, so that the order of the list does not matter.
         weighted_candidates.sort_by_key(|(_, candidate)| candidate.identity);
         let permutations: Vec<_> = weighted_candidates.into_iter().map(Permutation::of).collect();
-        let owners = fill(&permutations)?;
-        let number = |index: &u16| permutations[usize::from(*index)].number;
-        Some(Self(match Compact::of(&permutations, &owners) {
+        let slot_owners = populate(&permutations)?;
+        let backend_index = |index: &u16| permutations[usize::from(*index)].backend_index;
+        Some(Self(match Compact::of(&permutations, &slot_owners) {
             Some(compact) => Storage::Compact(compact),
-            None => Storage::Full(owners.iter().map(number).collect()),
+            None => Storage::Full(slot_owners.iter().map(backend_index).collect()),
         }))
     }
 
     /// The index of the backend that a flow hash selects.
     #[inline(always)]
     pub fn pick(&self, flow: u64) -> usize {
-        self.owner(scale_hash(flow, SIZE)).into()
+        self.backend_at(scale_hash(flow, SIZE)).into()
     }
 
     #[inline(always)]
-    fn owner(&self, slot: u32) -> u16 {
+    fn backend_at(&self, slot: u32) -> u16 {
         match &self.0 {
-            Storage::Compact(compact) => compact.owner(slot),
+            Storage::Compact(compact) => compact.backend_at(slot),
             Storage::Full(owners) => owners.get(slot as usize).copied().unwrap_or_default(),
         }
     }
 }
 
 impl Permutation {
-    fn of((number, candidate): (u16, &Candidate)) -> Self {
+    fn of((backend_index, candidate): (u16, &Candidate)) -> Self {
         Self {
-            number,
+            backend_index,
             offset: scale_hash(mix(candidate.identity), SIZE),
-            step: 1 + scale_hash(mix(candidate.identity ^ u64::MAX), SIZE - 1),
+            skip: 1 + scale_hash(mix(candidate.identity ^ u64::MAX), SIZE - 1),
             weight: candidate.weight.into(),
         }
     }
 
     #[inline(always)]
-    fn after(&self, slot: u32) -> u32 {
-        let sum = slot + self.step;
+    fn next_slot(&self, slot: u32) -> u32 {
+        let sum = slot + self.skip;
         sum.min(sum.wrapping_sub(SIZE))
     }
 }
 
 /// Populates the Maglev table: the backends take turns to claim their most preferred free slot. `None` if there are no backends.
-fn fill(permutations: &[Permutation]) -> Option<Vec<u16>> {
+fn populate(permutations: &[Permutation]) -> Option<Vec<u16>> {
     let max_weight = permutations.iter().map(|permutation| permutation.weight).max()?;
-    let mut progress: Vec<_> =
+    let mut cursors: Vec<_> =
         permutations.iter().map(|permutation| (permutation.offset, 0)).collect();
-    let (mut owners, mut free_slots) = (vec![FREE; RING_SIZE], RING_SIZE);
+    let (mut owners, mut free_slots) = (vec![FREE_SLOT; RING_SIZE], RING_SIZE);
     loop {
         for (index, (permutation, (next, credit))) in
-            (0..).zip(permutations.iter().zip(&mut progress))
+            (0..).zip(permutations.iter().zip(&mut cursors))
         {
             // Candidates with a lower weight skip turns.
             *credit += permutation.weight;
@@ -109,10 +109,10 @@ fn fill(permutations: &[Permutation]) -> Option<Vec<u16>> {
             }
             *credit -= max_weight;
             let mut slot = *next;
-            while owners[slot as usize] != FREE {
-                slot = permutation.after(slot);
+            while owners[slot as usize] != FREE_SLOT {
+                slot = permutation.next_slot(slot);
             }
-            (owners[slot as usize], *next) = (index, permutation.after(slot));
+            (owners[slot as usize], *next) = (index, permutation.next_slot(slot));
             free_slots -= 1;
             if free_slots == 0 {
                 return Some(owners);
@@ -143,11 +143,11 @@ mod tests {
     }
 
     fn owners(ring: &Ring) -> Vec<u16> {
-        (0..SIZE).map(|slot| ring.owner(slot)).collect()
+        (0..SIZE).map(|slot| ring.backend_at(slot)).collect()
     }
 
     /// The Maglev table as release 713f164 builds it, which later releases must match so that all hosts choose the same backend.
-    fn released_table(candidates: &[Candidate]) -> Vec<u16> {
+    fn reference_table(candidates: &[Candidate]) -> Vec<u16> {
         let scale_hash = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();
         let max_weight =
             candidates.iter().map(|candidate| u32::from(candidate.weight)).max().unwrap();
@@ -201,7 +201,7 @@ mod tests {
 
     fn assert_matches_released_table(candidates: impl Iterator<Item = Candidate>) {
         let candidates: Vec<_> = candidates.collect();
-        let (ring, expected) = (Ring::new(&candidates).unwrap(), released_table(&candidates));
+        let (ring, expected) = (Ring::new(&candidates).unwrap(), reference_table(&candidates));
         assert!(owners(&ring) == expected, "{candidates:?}");
         for flow in (0..257).map(mix).chain([u64::MAX]) {
             let slot = usize::try_from(((flow >> 32) * 65_537) >> 32).unwrap();
@@ -212,19 +212,19 @@ mod tests {
     #[test]
     fn tables_of_two_backends_take_a_few_hundred_bytes() {
         for weight in [1, 3] {
-            let bytes = |identity| {
+            let table_size = |identity| {
                 let pair = [(identity, 1), (identity + 1000, weight)];
                 match Ring::new(&pair.map(|(identity, weight)| Candidate { identity, weight })) {
-                    Some(Ring(Storage::Compact(compact))) => compact.bytes(),
+                    Some(Ring(Storage::Compact(compact))) => compact.size_bytes(),
                     _ => 2 * RING_SIZE,
                 }
             };
-            let mean = (0..67).map(bytes).sum::<usize>() / 67;
+            let mean = (0..67).map(table_size).sum::<usize>() / 67;
             assert!(mean < 500, "{mean} bytes");
         }
     }
 
-    fn shares(ring: &Ring, count: usize) -> Vec<usize> {
+    fn slot_counts(ring: &Ring, count: usize) -> Vec<usize> {
         let mut shares = vec![0; count];
         owners(ring).iter().for_each(|&number| shares[usize::from(number)] += 1);
         shares
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn equal_backends_get_equal_shares_within_one_percent() {
-        let shares = shares(&Ring::new(&candidates(100)).unwrap(), 100);
+        let shares = slot_counts(&Ring::new(&candidates(100)).unwrap(), 100);
         assert!(shares.iter().all(|share| (649..=661).contains(share)), "{shares:?}");
     }
 
@@ -240,7 +240,7 @@ mod tests {
     fn backend_shares_follow_their_weights() {
         let weighted_candidates = [(1, 6), (2, 3), (3, 0), (4, 1)]
             .map(|(identity, weight)| Candidate { identity, weight });
-        let shares = shares(&Ring::new(&weighted_candidates).unwrap(), 4);
+        let shares = slot_counts(&Ring::new(&weighted_candidates).unwrap(), 4);
         assert_eq!(shares[2], 0);
         for (share, expected) in shares.iter().zip([0.6, 0.3, 0.0, 0.1]) {
             assert!((*share as f64 / RING_SIZE as f64 - expected).abs() < 0.001, "{shares:?}");

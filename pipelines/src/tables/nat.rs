@@ -38,10 +38,10 @@ impl Tables {
             return true;
         }
         // The client is external. The host that it connected to stores the client's next hop in place of the backend's MAC address.
-        let is_entry = self.peer_at(service.address).is_none();
+        let is_ingress_host = self.peer_at(service.address).is_none();
         let published = services.published(Frontend::at(protocol, service));
         let backend = published.and_then(|service| service.backend_at(backend));
-        backend.is_some_and(|backend| is_entry || backend.station == mac)
+        backend.is_some_and(|backend| is_ingress_host || backend.station == mac)
     }
 
     /// Whether packets can create entries in the conntrack table of NAT, and in that of ACLs.
@@ -51,11 +51,11 @@ impl Tables {
             routes.lead_out
                 && routes.subnets.iter().any(|net| !self.host.routes_to(segment, net.first()))
         };
-        let translates = |(id, row): (SegmentId, &Segment)| {
+        let needs_nat = |(id, row): (SegmentId, &Segment)| {
             row.services.is_some()
                 || row.routes.as_ref().is_some_and(|routes| has_unrouted_subnet(id, routes))
         };
-        let nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(translates)
+        let nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(needs_nat)
             || self.ports.iter().any(|port| {
                 let segment = port.role.segment();
                 port.learns && self.exit.is_some() && self.host_port(segment).is_none()
@@ -103,7 +103,7 @@ impl Tables {
     }
 
     fn is_egress_nat(&self, connection: &Connection) -> bool {
-        self.exit.as_ref().is_some_and(|exit| exit.has(connection))
+        self.exit.as_ref().is_some_and(|exit| exit.is_snat_of(connection))
     }
 
     /// Whether the initiator is stored in the `backend` field, as for egress NAT, client SNAT and return paths.

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-const ROWS: usize = 64;
+const ROWS_PER_PAGE: usize = 64;
 
 /// An array that is cheap to clone and to change in a few places. A read costs one load more than in a flat array.
 #[derive(Debug, Clone)]
 pub struct Pages<T> {
-    pages: Vec<Arc<[T; ROWS]>>,
+    pages: Vec<Arc<[T; ROWS_PER_PAGE]>>,
 }
 
 impl<T> Default for Pages<T> {
@@ -20,23 +20,23 @@ impl<T: Clone + Default> Pages<T> {
     /// The row at `index`, if its page was ever written.
     #[inline(always)]
     pub fn row(&self, index: usize) -> Option<&T> {
-        Some(&self.pages.get(index / ROWS)?[index % ROWS])
+        Some(&self.pages.get(index / ROWS_PER_PAGE)?[index % ROWS_PER_PAGE])
     }
 
     /// The row at `index`, or `other` if its page was never written.
     #[inline(always)]
     pub fn row_or<'a>(&'a self, index: usize, other: &'a T) -> &'a T {
-        self.pages.get(index / ROWS).map_or(other, |page| &page[index % ROWS])
+        self.pages.get(index / ROWS_PER_PAGE).map_or(other, |page| &page[index % ROWS_PER_PAGE])
     }
 
     /// The row at `index` for writing; copies its page if another table shares it.
     pub fn row_mut(&mut self, index: usize) -> &mut T {
-        let page = index / ROWS;
+        let page = index / ROWS_PER_PAGE;
         if self.pages.len() <= page {
-            let blank = Arc::new(std::array::from_fn(|_| T::default()));
-            self.pages.resize(page + 1, blank);
+            let default_page = Arc::new(std::array::from_fn(|_| T::default()));
+            self.pages.resize(page + 1, default_page);
         }
-        &mut Arc::make_mut(&mut self.pages[page])[index % ROWS]
+        &mut Arc::make_mut(&mut self.pages[page])[index % ROWS_PER_PAGE]
     }
 
     /// Every row of every page, default ones too.
@@ -49,7 +49,7 @@ impl<T: Clone + Default> Pages<T> {
         let pages = self.pages.iter().enumerate().filter(|(number, page)| {
             other.pages.get(*number).is_none_or(|other| !Arc::ptr_eq(page, other))
         });
-        pages.flat_map(|(number, page)| (number * ROWS..).zip(page.iter()))
+        pages.flat_map(|(number, page)| (number * ROWS_PER_PAGE..).zip(page.iter()))
     }
 
     /// How many pages both tables share.

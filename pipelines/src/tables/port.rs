@@ -49,7 +49,7 @@ impl Role {
         match self {
             Self::Endpoint(port_segment) | Self::Host(port_segment) => *port_segment == segment,
             Self::Trunk(trunk) => trunk.tagging(segment).is_some(),
-            other => other.tunnels(segment),
+            other => other.is_tunnel_for(segment),
         }
     }
 
@@ -61,7 +61,7 @@ impl Role {
 
     /// Whether the port is a tunnel to a peer with endpoints in the segment.
     #[inline(never)]
-    fn tunnels(&self, segment: SegmentId) -> bool {
+    fn is_tunnel_for(&self, segment: SegmentId) -> bool {
         matches!(self, Self::Tunnel(tunnel) if tunnel.network(segment).is_some())
     }
 }

@@ -27,17 +27,17 @@ impl<T: Copy> Prefixes<T> {
     /// wins.
     pub fn new(values: impl IntoIterator<Item = ((IpAddr, u8), T)>) -> Self {
         let key = |prefix: (IpAddr, u8)| {
-            let (network, mask) = address::prefix(prefix);
+            let (network, mask) = address::network_and_mask(prefix);
             (prefix.0.is_ipv4(), Reverse(mask), network)
         };
         let sorted: BTreeMap<_, _> =
             values.into_iter().map(|(prefix, value)| (key(prefix), value)).collect();
         let mut by_version = [Vec::<LengthGroup<T>>::new(), Vec::new()];
         for ((is_v4, Reverse(mask), network), value) in sorted {
-            let lengths = &mut by_version[usize::from(is_v4)];
-            match lengths.last_mut().filter(|length| length.mask == mask) {
+            let length_groups = &mut by_version[usize::from(is_v4)];
+            match length_groups.last_mut().filter(|length| length.mask == mask) {
                 Some(length) => length.values.push((network, value)),
-                None => lengths.push(LengthGroup { mask, values: vec![(network, value)] }),
+                None => length_groups.push(LengthGroup { mask, values: vec![(network, value)] }),
             }
         }
         Self(by_version)
@@ -46,12 +46,12 @@ impl<T: Copy> Prefixes<T> {
     /// The value of the longest prefix that contains `address`.
     #[inline]
     pub fn find(&self, address: Address) -> Option<T> {
-        let bits = address::bits(address);
-        let value = |LengthGroup { mask, values }: &LengthGroup<T>| {
+        let bits = address::to_bits(address);
+        let match_in_group = |LengthGroup { mask, values }: &LengthGroup<T>| {
             let index = values.binary_search_by_key(&(bits & mask), |(network, _)| *network);
             index.ok().map(|index| values[index].1)
         };
-        self.0[usize::from(address.is_v4())].iter().find_map(value)
+        self.0[usize::from(address.is_v4())].iter().find_map(match_in_group)
     }
 }
 
@@ -74,8 +74,8 @@ mod tests {
 
     fn prefix() -> impl Strategy<Value = (IpAddr, u8)> {
         (address(), 0_usize..6).prop_map(|(address, length)| {
-            let longest = if address.is_ipv4() { 32 } else { 128 };
-            (address, [0, 1, 2, 3, longest - 1, longest][length])
+            let max_length = if address.is_ipv4() { 32 } else { 128 };
+            (address, [0, 1, 2, 3, max_length - 1, max_length][length])
         })
     }
 

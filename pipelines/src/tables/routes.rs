@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::packet::address::{Address, bits, prefix};
+use crate::packet::address::{Address, network_and_mask, to_bits};
 
 /// The routing configuration of a network's gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -15,7 +15,7 @@ pub struct Routes {
 
 impl Routes {
     pub(crate) fn subnet(&self, address: IpAddr) -> Option<&Subnet> {
-        self.subnets.iter().find(|subnet| subnet.has(address.into()))
+        self.subnets.iter().find(|subnet| subnet.contains(address.into()))
     }
 }
 
@@ -32,7 +32,7 @@ pub struct Subnet {
 impl Subnet {
     /// Creates a subnet from an address and a prefix length.
     pub fn new(subnet: (IpAddr, u8), gateway: Option<IpAddr>) -> Self {
-        let (network, mask) = prefix(subnet);
+        let (network, mask) = network_and_mask(subnet);
         Self { network, mask, gateway, is_on_link: false }
     }
 
@@ -47,7 +47,7 @@ impl Subnet {
         Address::v6(self.network.to_be_bytes())
     }
 
-    pub(crate) fn has(&self, address: Address) -> bool {
-        bits(address) & self.mask == self.network
+    pub(crate) fn contains(&self, address: Address) -> bool {
+        to_bits(address) & self.mask == self.network
     }
 }

@@ -27,7 +27,7 @@ pub struct Services {
     /// The backends that listen on a port range: each one's first socket, and the number of further ports.
     ranges: Vec<(Listener, u16)>,
     /// Whether any service SNATs external clients to the gateway's address.
-    pub(crate) masquerade: bool,
+    pub(crate) any_masquerade: bool,
     /// Whether no service has a health check. The gateway's high ports, which health checks use, then belong to the host's kernel.
     pub(crate) has_no_health_checks: bool,
     /// The VIP and port of each published service, with its first published port.
@@ -53,7 +53,7 @@ pub struct Service {
     first: u16,
     extra_ports: u16,
     /// The Maglev lookup table; `None` if at most one backend accepts new connections.
-    ring: Option<Ring>,
+    maglev: Option<Ring>,
     /// Whether the Maglev table is shared with another port of the service.
     shares_maglev_table: bool,
     /// The connections of each backend: the control plane's last count, plus those started since.
@@ -133,7 +133,7 @@ impl Services {
         }
         backends.sort();
         backends.dedup();
-        let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
+        let any_masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
         let (has_no_health_checks, frontends, vips) = Default::default();
         Self {
             listeners,
@@ -141,7 +141,7 @@ impl Services {
             backends,
             ports,
             ranges,
-            masquerade,
+            any_masquerade,
             has_no_health_checks,
             frontends,
             vips,
@@ -195,8 +195,8 @@ impl Services {
     pub fn published(&self, frontend: Frontend) -> Option<&Arc<Service>> {
         let index = self.published.partition_point(|(key, _)| *key <= frontend);
         let (key, service) = self.published[..index].last()?;
-        let is_same = Frontend { port: key.port, ..frontend } == *key;
-        (is_same && frontend.port - key.port <= service.extra_ports).then_some(service)
+        let same_but_port = Frontend { port: key.port, ..frontend } == *key;
+        (same_but_port && frontend.port - key.port <= service.extra_ports).then_some(service)
     }
 
     #[inline(always)]
@@ -225,12 +225,12 @@ impl Services {
 
     /// Whether both have the same service objects, by pointer, at the same listeners and published ports.
     pub fn is_same(&self, other: &Self) -> bool {
-        let listener =
+        let listener_key =
             |(listener, service): &(Listener, Arc<Service>)| (*listener, Arc::as_ptr(service));
-        let frontend =
+        let frontend_key =
             |(frontend, service): &(Frontend, Arc<Service>)| (*frontend, Arc::as_ptr(service));
-        self.listeners.iter().map(listener).eq(other.listeners.iter().map(listener))
-            && self.published.iter().map(frontend).eq(other.published.iter().map(frontend))
+        self.listeners.iter().map(listener_key).eq(other.listeners.iter().map(listener_key))
+            && self.published.iter().map(frontend_key).eq(other.published.iter().map(frontend_key))
             && self.frontends == other.frontends
             && self.has_no_health_checks == other.has_no_health_checks
     }
@@ -242,7 +242,7 @@ impl Services {
     }
 
     /// Whether an address is the VIP of any service.
-    pub(crate) fn listens_at(&self, address: Address) -> bool {
+    pub(crate) fn is_vip(&self, address: Address) -> bool {
         self.listeners.iter().any(|(listener, _)| listener.socket.address == address)
     }
 
@@ -269,34 +269,34 @@ impl Service {
         settings: Settings,
     ) -> Self {
         let candidate = |backend: &Backend| Candidate {
-            identity: backend.socket.identity(),
+            identity: backend.socket.stable_hash(),
             weight: backend.weight,
         };
-        let maglev_owner = Self::with_same_backends(others, &backends);
-        let ring = match maglev_owner {
-            Some(other) => other.ring.clone(),
+        let table_source = Self::with_same_backends(others, &backends);
+        let maglev = match table_source {
+            Some(other) => other.maglev.clone(),
             None if backends.iter().filter(|backend| backend.weight > 0).count() < 2 => None,
             None => Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>()),
         };
         let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
-        let shares_maglev_table = maglev_owner.is_some();
-        Self { backends, settings, first: 0, extra_ports: 0, ring, shares_maglev_table, loads }
+        let shares_maglev_table = table_source.is_some();
+        Self { backends, settings, first: 0, extra_ports: 0, maglev, shares_maglev_table, loads }
     }
 
     /// Whether [`Service::beside`] would keep this service's Maglev table, given the other services with which it could share one.
     pub fn has_ring_beside<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
         Self::with_same_backends(others, &self.backends)
-            .map_or(!self.shares_maglev_table, |other| other.ring == self.ring)
+            .map_or(!self.shares_maglev_table, |other| other.maglev == self.maglev)
     }
 
     fn with_same_backends<'s>(
         others: impl IntoIterator<Item = &'s Self>,
         backends: &[Backend],
     ) -> Option<&'s Self> {
-        let share = |backend: &Backend| (backend.socket.address, backend.weight);
-        others
-            .into_iter()
-            .find(|other| other.backends.iter().map(share).eq(backends.iter().map(share)))
+        let maglev_input = |backend: &Backend| (backend.socket.address, backend.weight);
+        others.into_iter().find(|other| {
+            other.backends.iter().map(maglev_input).eq(backends.iter().map(maglev_input))
+        })
     }
 
     /// Extends the service to a port range. Each backend's port corresponds to the first port.
@@ -320,7 +320,7 @@ impl Service {
 
     /// The sockets at which a backend serves this service.
     pub fn sockets(&self, backend: &Backend) -> impl Iterator<Item = Socket> {
-        (self.first..=self.first + self.extra_ports).map(|port| self.socket(backend, port))
+        (self.first..=self.first + self.extra_ports).map(|port| self.backend_socket(backend, port))
     }
 
     /// The backend that has this address and port.
@@ -329,7 +329,7 @@ impl Service {
     }
 
     #[inline(always)]
-    pub(crate) fn socket(&self, backend: &Backend, port: u16) -> Socket {
+    pub(crate) fn backend_socket(&self, backend: &Backend, port: u16) -> Socket {
         let offset = port.wrapping_sub(self.first).min(self.extra_ports);
         Socket { port: backend.socket.port.wrapping_add(offset), ..backend.socket }
     }
@@ -376,13 +376,13 @@ impl Service {
     ) -> impl Iterator<Item = &Backend> {
         let has_affinity = self.settings.affinity.is_some();
         let flow = if has_affinity {
-            Socket { port: 0, ..client }.identity()
+            Socket { port: 0, ..client }.stable_hash()
         } else {
             // Hash the listener too: a client that uses one source port towards several hosts should not reach one backend with equal
             // tuples.
-            client.identity() ^ listener.identity()
+            client.stable_hash() ^ listener.stable_hash()
         };
-        let hashed_index = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));
+        let hashed_index = || self.maglev.as_ref().map_or(0, |ring| ring.pick(flow));
         let first_index = last.and_then(|last| self.backend_index(last)).unwrap_or_else(|| {
             match self.settings.balance {
                 Balance::Maglev => hashed_index(),
@@ -441,7 +441,7 @@ impl Socket {
 
     /// A hash of the address and port that is the same on all hosts.
     #[inline(always)]
-    fn identity(self) -> u64 {
+    fn stable_hash(self) -> u64 {
         let [high, low] = self.address.to_words();
         mix(mix(high) ^ low.wrapping_add(u64::from(self.port) << 48))
     }

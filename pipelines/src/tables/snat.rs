@@ -40,7 +40,7 @@ impl KernelEgress {
     }
 
     /// Whether a connection uses one of the SNAT addresses.
-    pub(crate) fn has(&self, connection: &Connection) -> bool {
+    pub(crate) fn is_snat_of(&self, connection: &Connection) -> bool {
         self.addresses.iter().any(|&address| connection.service.address == address.into())
     }
 }

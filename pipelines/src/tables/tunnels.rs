@@ -48,12 +48,12 @@ impl Tunnel {
     }
 
     #[inline(always)]
-    pub(crate) fn association(&self, worker: WorkerId) -> Option<&sa::Outbound> {
+    pub(crate) fn outbound_sa(&self, worker: WorkerId) -> Option<&sa::Outbound> {
         self.sealing.as_ref()?.of(worker)
     }
 
     #[inline(always)]
-    pub(crate) fn hop(&self, flow: u32) -> Option<&Template> {
+    pub(crate) fn next_hop(&self, flow: u32) -> Option<&Template> {
         match &*self.hops {
             [only] => Some(only),
             hops => hops.get(usize::try_from(flow).ok()?.checked_rem(hops.len())?),

@@ -25,7 +25,7 @@ pub(crate) const LEARNING: SegmentId = SegmentId(2);
 pub(crate) const ISOLATED: SegmentId = SegmentId(3);
 
 /// The network of each test port, indexed by port number. Ports 1 and 4 accept every offload.
-pub(crate) const SEGMENTS: [SegmentId; 9] =
+pub(crate) const PORT_SEGMENTS: [SegmentId; 9] =
     [SECURED, SECURED, SECURED, LEARNING, LEARNING, LEARNING, ISOLATED, ISOLATED, SegmentId::NONE];
 
 /// The MAC ageing time, in seconds.
@@ -131,7 +131,7 @@ pub(crate) struct Bench {
     tables: Publication<Tables>,
     ports: Vec<TestPort>,
     pub(crate) tunnels: [Arc<PortCounters>; 2],
-    host: Consumer<Punted>,
+    punt_ring: Consumer<Punted>,
     now: Nanos,
     /// The drop counts at the last call of [`Bench::new_drops`]: the total, and by reason.
     last_drops: (u64, HashMap<&'static str, u64>),
@@ -168,7 +168,7 @@ impl Bench {
         let balancing = Arc::clone(&state.balancing);
         let duplicates = Arc::clone(&state.duplicates);
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
-        let (host_ring, host) = RingBuffer::new(1);
+        let (host_ring, punt_ring) = RingBuffer::new(1);
         // The only ring leads to the host stack, since a single worker hands no packets to other workers.
         let to_host = Some(RingSender::new(host_ring, None));
         let rings = Rings { to: vec![None], host: to_host, ..Rings::default() };
@@ -188,7 +188,7 @@ impl Bench {
             tables,
             ports,
             tunnels,
-            host,
+            punt_ring,
             now,
             last_drops,
             learning,
@@ -215,7 +215,7 @@ impl Bench {
         self.now
     }
 
-    pub(crate) fn replace(&mut self, port: PortId, capabilities: Capabilities) {
+    pub(crate) fn replace_port(&mut self, port: PortId, capabilities: Capabilities) {
         self.engine.close(port);
         self.ports[port.index()] = attach(&mut self.engine, port, capabilities);
     }
@@ -237,9 +237,9 @@ impl Bench {
             let packet = Packet::holding(self.engine.pool(), UNDERLAY, frame).unwrap();
             packets.push_mut(packet).offload = *offload;
         }
-        let before = allocations();
+        let old_allocations = allocations();
         self.engine.process_batches(UNDERLAY, &mut packets, self.now);
-        assert_eq!(allocations(), before);
+        assert_eq!(allocations(), old_allocations);
         self.outcome()
     }
 
@@ -343,7 +343,7 @@ impl Bench {
                 self.engine.pool().give(packet.into_frame());
             }
         }
-        while let Ok(Punted { packet, .. }) = self.host.pop() {
+        while let Ok(Punted { packet, .. }) = self.punt_ring.pop() {
             outcome.punted += 1;
             assert_eq!(packet.in_port, HOST_STACK, "the ingress port identifies the network");
             self.engine.pool().give(packet.into_frame());
@@ -364,11 +364,11 @@ impl Bench {
         self.engine.pipeline().record(None).is_some()
     }
 
-    pub(crate) fn batch(&mut self, port: u16, frame: &[u8], count: usize) -> Vec<Packet> {
+    pub(crate) fn repeat_frame(&mut self, port: u16, frame: &[u8], count: usize) -> Vec<Packet> {
         (0..count).map(|_| self.packet(port, frame, Offload::PLAIN)).collect()
     }
 
-    pub(crate) fn walk(&mut self, batch: &mut Vec<Packet>) {
+    pub(crate) fn run_pipeline(&mut self, batch: &mut Vec<Packet>) {
         let Some(port) = batch.first().map(|packet| packet.in_port) else { return };
         self.engine.process(port, batch, self.now);
         self.engine.flush();
@@ -415,7 +415,7 @@ fn tables() -> Tables {
     let mut tables = Tables::new(67);
     let gateway = Identity::new(GATEWAY, [V4_GATEWAY.into(), V6_GATEWAY.into()]);
     let gateway = Some(Arc::new(gateway));
-    for (number, segment) in (0..).zip(SEGMENTS) {
+    for (number, segment) in (0..).zip(PORT_SEGMENTS) {
         let port = PortId(u16::from(number));
         let identity = Identity::new(mac(number), [v4(number).into(), v6(number).into()]);
         *tables.ports.row_mut(port.index()) = Port {

@@ -35,13 +35,13 @@ pub(crate) fn connections(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], 
 fn flow_cache_changes_no_result() {
     // A round has enough misses to make the switch bypass its cache, so each round starts with a new switch.
     let mut steps = samples(steps());
-    let hits: u64 = (0..ROUNDS).map(|_| compare(steps.by_ref().take(STEPS / ROUNDS))).sum();
+    let hits: u64 = (0..ROUNDS).map(|_| compare_cached(steps.by_ref().take(STEPS / ROUNDS))).sum();
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
 }
 
 /// Runs the steps with and without the flow cache, asserts equal results, and returns the number of cache hits.
-fn compare(steps: impl Iterator<Item = Step>) -> u64 {
-    let mut benches = [(); 2].map(|()| Bench::with(route));
+fn compare_cached(steps: impl Iterator<Item = Step>) -> u64 {
+    let mut benches = [(); 2].map(|()| Bench::with(add_routing));
     benches[1].switch().disable_cache();
     let baseline = benches[0].tables();
     for (number, step) in steps.enumerate() {
@@ -89,9 +89,9 @@ fn port_scan_temporarily_disables_the_flow_cache() {
         segment([mac(0), mac(1)], ends, None, 0)
     };
     let cache_hits_for_ten_packets = |bench: &mut Bench| {
-        let before = hits(bench);
+        let hits_before = hits(bench);
         (0..10).for_each(|_| _ = bench.send(0, &datagram_to(1)).only(1));
-        hits(bench) - before
+        hits(bench) - hits_before
     };
     // Only 8 of 10 packets hit: the first creates the conntrack entry, and the second fills the flow cache.
     assert_eq!(cache_hits_for_ten_packets(&mut bench), 8);
@@ -115,8 +115,8 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
     let flags = prop_oneof![6 => Just(ACK), 1 => control_flags];
     let flow = (0..2_u8, 0..3_u8, any::<[bool; 4]>(), prop::bool::weighted(0.1));
     let payload = prop_oneof![4 => 0..67_usize, 1 => 1200..1500_usize];
-    let damage = prop::option::weighted(0.2, (0..74_usize, any::<u8>()));
-    (flow, flags, payload, damage).prop_map(
+    let corruption = prop::option::weighted(0.2, (0..74_usize, any::<u8>()));
+    (flow, flags, payload, corruption).prop_map(
         |((client, server, choices, is_routed), flags, payload, damage)| {
             let [is_v6, is_tcp, is_reply, is_partial] = choices;
             let vip: IpAddr = ip(VIPS[usize::from(is_v6)]);
@@ -131,9 +131,9 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
             let dst_mac = if is_routed { GATEWAY } else { dst_mac };
             let mut frame = segment([mac(from), dst_mac], ends, is_tcp.then_some(flags), payload);
             corrupt(&mut frame, damage);
-            let partial =
+            let partial_offload =
                 partial_checksum(if is_v6 { 54 } else { 34 }, if is_tcp { 16 } else { 6 });
-            (from.into(), frame, if is_partial { partial } else { Offload::PLAIN })
+            (from.into(), frame, if is_partial { partial_offload } else { Offload::PLAIN })
         },
     )
 }

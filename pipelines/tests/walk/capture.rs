@@ -15,11 +15,11 @@ type Record = (u16, Event, usize, Vec<u8>);
 
 fn take_records(recording: &mut Recording) -> Vec<Record> {
     let mut frame = Vec::new();
-    let next = || {
+    let next_record = || {
         let record = recording.take(&mut frame)?;
         Some((record.port.0, record.event, record.len.try_into().unwrap(), frame.clone()))
     };
-    std::iter::from_fn(next).collect()
+    std::iter::from_fn(next_record).collect()
 }
 
 fn record_of(port: u16, event: Event, frame: &[u8]) -> Record {
@@ -147,18 +147,18 @@ fn capture_does_not_allocate_and_can_be_stopped() {
     assert!(is_counting());
     let (mut bench, mut recording) = start_capture();
     let frame = udp_between(0, 1);
-    let mut walk = |bench: &mut Bench| {
-        let mut batch = bench.batch(0, &frame, 67);
-        let before = allocations();
-        bench.walk(&mut batch);
-        assert_eq!(allocations() - before, 0);
+    let mut run_batch = |bench: &mut Bench| {
+        let mut batch = bench.repeat_frame(0, &frame, 67);
+        let old_allocations = allocations();
+        bench.run_pipeline(&mut batch);
+        assert_eq!(allocations() - old_allocations, 0);
         bench.discard_output();
         take_records(&mut recording).len()
     };
     // Neither the first batch nor a later one allocates.
-    assert_eq!(walk(&mut bench), 2 * 67);
-    assert_eq!(walk(&mut bench), 2 * 67);
+    assert_eq!(run_batch(&mut bench), 2 * 67);
+    assert_eq!(run_batch(&mut bench), 2 * 67);
     assert!(bench.stop_capturing());
-    assert_eq!(walk(&mut bench), 0);
+    assert_eq!(run_batch(&mut bench), 0);
     assert!(!bench.stop_capturing());
 }

@@ -31,7 +31,7 @@ fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, [V4_GATEWAY.into()])));
     let services = row.services.take().unwrap();
     let published = [TCP, UDP].map(|protocol| {
-        let frontend = Frontend { protocol, is_v4: true, slot: 0, port: PUBLISHED };
+        let frontend = Frontend { protocol, is_v4: true, slot: 0, port: PUBLISHED_PORT };
         let service = services.published(frontend).unwrap();
         let settings = Settings { masquerade, ..service.settings() };
         (frontend, Arc::new(Service::new(service.backends().to_vec(), settings)))
@@ -40,7 +40,7 @@ fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
 }
 
 fn client_request(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
-    packet([ROUTER, UNDERLAY_MAC], [client, (ip(LOCAL), PUBLISHED)], protocol, b"question")
+    packet([ROUTER, UNDERLAY_MAC], [client, (ip(LOCAL), PUBLISHED_PORT)], protocol, b"question")
 }
 
 /// Checks a request as endpoint 1 or 70 receives it, and returns its translated source.
@@ -61,7 +61,7 @@ fn backend_sees_the_gateway_and_replies_reach_the_client() {
             let rx_frame = bench.receive(&client_request(client, protocol)).only(1);
             let snat_source = snat_source(&rx_frame, client, protocol, 1);
             assert_eq!(bench.receive(&client_request(client, protocol)).only(1), rx_frame);
-            let (backend, frontend) = (backend_socket(1), (ip(LOCAL), PUBLISHED));
+            let (backend, frontend) = (backend_socket(1), (ip(LOCAL), PUBLISHED_PORT));
             let (reply, expected) =
                 (backend_reply(1, snat_source, protocol), client_reply(client, protocol));
             assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), expected);

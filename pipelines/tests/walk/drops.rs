@@ -8,10 +8,10 @@ use crate::{esp, overlay, policy, published, service_fragments, services};
 type Case = (&'static str, u16, Vec<u8>);
 
 /// A valid neighbour discovery message from the endpoint of port 0.
-fn neighbor(kind: u8) -> Neighbor {
-    let option = Some((if kind == 136 { 2 } else { 1 }, mac(0)));
-    let target = if kind == 136 { v6(0) } else { v6(1) };
-    Neighbor { kind, source: mac(0), from: v6(0), target, option, hop_limit: 255 }
+fn nd_message(icmp_type: u8) -> Neighbor {
+    let option = Some((if icmp_type == 136 { 2 } else { 1 }, mac(0)));
+    let target = if icmp_type == 136 { v6(0) } else { v6(1) };
+    Neighbor { icmp_type, source: mac(0), from: v6(0), target, option, hop_limit: 255 }
 }
 
 fn with_byte(offset: usize, value: u8) -> Vec<u8> {
@@ -23,7 +23,7 @@ fn with_byte(offset: usize, value: u8) -> Vec<u8> {
 fn spoofing_cases() -> Vec<Case> {
     let (sender, other_host) = ((mac(0), v4(0)), (mac(1), v4(1)));
     let request = ArpOperation::REQUEST;
-    let advertisement = Neighbor { target: V6_GATEWAY, ..neighbor(136) }.frame();
+    let advertisement = Neighbor { target: V6_GATEWAY, ..nd_message(136) }.frame();
     vec![
         ("group_source", 0, udp(MacAddr::BROADCAST, mac(1), v4(0), 67)),
         ("group_source", 0, udp(MacAddr([0; 6]), mac(1), v4(0), 67)),
@@ -36,13 +36,13 @@ fn spoofing_cases() -> Vec<Case> {
         ("spoofed_arp", 0, arp(request, mac(0), (sender.0, other_host.1), V4_GATEWAY)),
         ("spoofed_arp", 0, arp(request, mac(0), (other_host.0, sender.1), V4_GATEWAY)),
         ("spoofed_arp", 0, arp(ArpOperation::REPLY, mac(0), (sender.0, V4_GATEWAY), v4(1))),
-        ("spoofed_nd", 0, Neighbor { option: Some((1, mac(1))), ..neighbor(135) }.frame()),
-        ("spoofed_nd", 0, Neighbor { from: [0; 16], ..neighbor(135) }.frame()),
-        ("spoofed_nd", 0, Neighbor { target: V6_GATEWAY, ..neighbor(136) }.frame()),
-        ("spoofed_nd", 0, behind_options(&advertisement, 3)),
-        ("spoofed_nd", 0, Neighbor { option: Some((2, mac(1))), ..neighbor(136) }.frame()),
-        ("rogue_router", 0, neighbor(134).frame()),
-        ("rogue_router", 0, neighbor(137).frame()),
+        ("spoofed_nd", 0, Neighbor { option: Some((1, mac(1))), ..nd_message(135) }.frame()),
+        ("spoofed_nd", 0, Neighbor { from: [0; 16], ..nd_message(135) }.frame()),
+        ("spoofed_nd", 0, Neighbor { target: V6_GATEWAY, ..nd_message(136) }.frame()),
+        ("spoofed_nd", 0, with_dest_options(&advertisement, 3)),
+        ("spoofed_nd", 0, Neighbor { option: Some((2, mac(1))), ..nd_message(136) }.frame()),
+        ("rogue_router", 0, nd_message(134).frame()),
+        ("rogue_router", 0, nd_message(137).frame()),
     ]
 }
 
@@ -73,7 +73,7 @@ fn other_cases() -> Vec<Case> {
         ("malformed", 0, udp_between(0, 1)[..60].to_vec()),
         ("malformed", 0, unsupported_arp),
         ("malformed", 0, tagged(&udp(mac(0), mac(1), v4(1), 67), &[0x8100; 3])),
-        ("malformed", 0, behind_options(&neighbor(136).frame(), 26)),
+        ("malformed", 0, with_dest_options(&nd_message(136).frame(), 26)),
         ("malformed", 0, tagged(&[&mac(1).0[..], &mac(0).0].concat(), &[0x8100])[..15].to_vec()),
         ("hairpin", 0, udp_between(0, 0)),
         ("isolated", 6, tcp(6, 7, 67)),
@@ -95,7 +95,7 @@ fn every_drop_reason_is_covered_by_a_test() {
     tested.extend(
         [&overlay::REASONS[..], &esp::REASONS, &policy::REASONS, &services::REASONS].concat(),
     );
-    tested.extend([&service_fragments::REASONS[..], &published::REASONS].concat());
+    tested.extend([&service_fragments::DROP_REASONS[..], &published::DROP_REASONS].concat());
     for (reason, port, frame) in spoofing_cases().into_iter().chain(other_cases()) {
         let outcome = bench.send(port, &frame);
         assert_eq!(outcome.dropped, [reason], "{frame:02x?}");
@@ -133,9 +133,9 @@ fn valid_frames_pass_anti_spoofing() {
         (arp_request(0, v4(1)), vec![1, 2]),
         // A duplicate address probe.
         (arp(ArpOperation::REQUEST, mac(0), (mac(0), [0; 4]), v4(0)), vec![1, 2]),
-        (neighbor(135).frame(), vec![1, 2]),
-        (neighbor(136).frame(), vec![1, 2]),
-        (Neighbor { from: [0; 16], option: None, ..neighbor(135) }.frame(), vec![1, 2]),
+        (nd_message(135).frame(), vec![1, 2]),
+        (nd_message(136).frame(), vec![1, 2]),
+        (Neighbor { from: [0; 16], option: None, ..nd_message(135) }.frame(), vec![1, 2]),
     ] {
         let outcome = bench.send(0, &frame);
         assert_eq!((outcome.ports(), &outcome.dropped[..]), (ports, &[][..]), "{frame:02x?}");
@@ -149,11 +149,11 @@ fn storm_control_drops_excess_floods_and_recovers() {
         tables.ports.row_mut(3).storm = Some(Arc::new(RateLimiter::new(20)));
     });
     let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
-    let unknown = udp_between(3, 77);
+    let unknown_unicast = udp_between(3, 77);
     // The burst is a tenth of a second's frames, for broadcast and unknown unicast together.
     assert_eq!(bench.send(3, &broadcast).ports(), [4, 5]);
-    assert_eq!(bench.send(3, &unknown).ports(), [4, 5]);
-    assert_eq!(bench.send(3, &unknown).dropped, ["storm"]);
+    assert_eq!(bench.send(3, &unknown_unicast).ports(), [4, 5]);
+    assert_eq!(bench.send(3, &unknown_unicast).dropped, ["storm"]);
     assert_eq!(bench.send(3, &broadcast).dropped, ["storm"]);
     assert_eq!(bench.send(4, &udp_between(4, 3)).ports(), [3], "of another port");
     bench.wait(Duration::from_millis(50));

@@ -7,7 +7,7 @@ use pipelines::tables::fdb::HOLD;
 use crate::prelude::*;
 
 /// The recorded events: MAC address, ingress port, owning port, action and count.
-fn records(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
+fn duplicate_records(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
     let records = bench.duplicates.iter().map(|(_, record)| {
         let event = record.sighting;
         let owner = event.belongs.map(|port| port.0);
@@ -38,7 +38,7 @@ fn looped_mac_stays_reachable_at_its_original_port() {
         (mac(70), 4, Some(3), damped, 68),
         (mac(70), 5, Some(3), damped, 67),
     ];
-    assert_eq!(records(&bench), expected);
+    assert_eq!(duplicate_records(&bench), expected);
 
     // The hold expires on its own.
     bench.wait(Duration::from_secs(u64::from(HOLD) - 1));
@@ -63,7 +63,7 @@ fn configured_mac_is_dropped_on_other_ports() {
         (GATEWAY, 3, Some(HOST_STACK.0), Outcome::Misplaced, 1),
     ];
     expected.sort_by_key(|&(mac, ..)| mac.to_u64());
-    assert_eq!(records(&bench), expected);
+    assert_eq!(duplicate_records(&bench), expected);
 }
 
 /// Spoofing another endpoint's address is recorded; an unknown address is not.
@@ -73,5 +73,5 @@ fn spoofing_another_endpoints_mac_is_recorded() {
     for source in [mac(1), mac(99), mac(3)] {
         assert_eq!(bench.send(0, &udp(source, mac(2), v4(0), 67)).dropped, ["spoofed_mac"]);
     }
-    assert_eq!(records(&bench), [(mac(1), 0, Some(1), Outcome::Misplaced, 1)]);
+    assert_eq!(duplicate_records(&bench), [(mac(1), 0, Some(1), Outcome::Misplaced, 1)]);
 }

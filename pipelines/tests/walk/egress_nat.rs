@@ -8,7 +8,7 @@ use crate::prelude::*;
 use crate::published::conntrack_entry;
 use crate::routing::with_ttl;
 use crate::service_errors::error;
-use crate::service_fragments::{assert_same_frames, at_port};
+use crate::service_fragments::{assert_same_frames, with_port};
 
 /// The port of the link to the host's kernel that all networks share. It is in the learning network.
 pub(crate) const HOST: u8 = 3;
@@ -18,7 +18,7 @@ pub(crate) const REMOTE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 
 /// Two networks with the same addresses, at ports 0 to 2 and at port 6, both with egress NAT.
 pub(crate) fn add_egress_nat(tables: &mut Tables) {
-    route(tables);
+    add_routing(tables);
     let routes = tables.segment(SECURED).unwrap().routes.clone();
     let gateway = tables.segment(SECURED).unwrap().gateway.clone();
     let isolated = tables.segment_mut(ISOLATED);
@@ -197,9 +197,9 @@ fn later_fragments_get_the_first_fragments_translation() {
         };
         let mut check_translation =
             |from: u8, to: u8, sent: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
-                let mut sent = at_port(from, sent);
+                let mut sent = with_port(from, sent);
                 sent.swap(0, 1);
-                assert_same_frames(bench.send_all(&sent), at_port(to, expected));
+                assert_same_frames(bench.send_all(&sent), with_port(to, expected));
             };
         let [translated, original] = [(snat_address, snat_port), (endpoint, 1_000)];
         let remote = (remote, 443);
@@ -315,7 +315,7 @@ fn snat_entries_are_not_mistaken_for_service_connections() {
 #[test]
 fn endpoint_cannot_forge_vxlan_through_snat() {
     let mut bench = Bench::with(|tables| {
-        overlay(tables, LOCAL, PEERS, false);
+        add_overlay(tables, LOCAL, PEERS, false);
         add_egress_nat(tables);
     });
     let ends = [(address(0, false), 1_000), (ip(PEERS[0]), 4_789)];

@@ -6,7 +6,7 @@ use dataplane::ids::Spi;
 use pipelines::tables::sa::{DEFAULT_SIZE, Inbound, Outbound, OutboundSet, UdpEncap};
 use pipelines::tables::tunnels::Network;
 
-use crate::overlay::{change_tunnel, records, remote_datagram, vxlan};
+use crate::overlay::{change_tunnel, remote_datagram, take_captured, vxlan};
 use crate::prelude::*;
 
 /// The drop reasons that are tested here. The last one needs 2^32 packets, and is tested in `ipsec`.
@@ -71,15 +71,15 @@ pub(crate) fn add_encryption(tables: &mut Tables, in_udp: bool) {
 }
 
 /// A peer's VXLAN packet in ESP, built by hand (RFC 4303, 2; RFC 4106). Its IP header has no options.
-pub(crate) fn seal(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8> {
+pub(crate) fn build_esp(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8> {
     let (direction, (headers, datagram)) =
         (SaDirection::In(peer), clear.split_at(if is_v6 { 54 } else { 34 }));
     let padding = u8::try_from((datagram.len() + 2).wrapping_neg() % 4).unwrap();
-    let mut text: Vec<u8> =
+    let mut plaintext: Vec<u8> =
         datagram.iter().copied().chain(1..=padding).chain([padding, 17]).collect();
     let (spi, iv) = (direction.spi().to_u32().to_be_bytes(), u64::from(number).to_be_bytes());
-    let icv = direction.key().seal(iv, &[&spi[..], &iv].concat(), &mut text);
-    let mut frame = [headers, &spi, &number.to_be_bytes(), &iv, &text, &icv].concat();
+    let icv = direction.key().seal(iv, &[&spi[..], &iv].concat(), &mut plaintext);
+    let mut frame = [headers, &spi, &number.to_be_bytes(), &iv, &plaintext, &icv].concat();
     let (length_at, protocol_at, header_len) = if is_v6 { (18, 20, 54) } else { (16, 23, 14) };
     let length = u16::try_from(frame.len() - header_len).unwrap();
     frame[length_at..][..2].copy_from_slice(&length.to_be_bytes());
@@ -88,7 +88,7 @@ pub(crate) fn seal(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8>
 }
 
 /// The local host, with an encrypted overlay.
-fn local() -> Bench {
+fn local_bench() -> Bench {
     Bench::with(|tables| {
         overlay_over_v4(tables);
         add_encryption(tables, false);
@@ -96,11 +96,11 @@ fn local() -> Bench {
 }
 
 /// A peer's switch: endpoint 70 or 71 is local to it, at port 0, and endpoints 0 and 1 are remote.
-pub(crate) fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
+pub(crate) fn peer_bench(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
     Bench::with(|tables| {
         let (local, remote) = ends;
         let unused_peer = if local.contains(':') { "2001:db8::99" } else { "192.0.2.99" };
-        overlay(tables, remote[usize::from(peer)], [local, unused_peer], local.contains(':'));
+        add_overlay(tables, remote[usize::from(peer)], [local, unused_peer], local.contains(':'));
         set_encrypted(tables, true);
         let sa = SaDirection::In(peer.into()).outbound(in_udp);
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = sa);
@@ -115,12 +115,12 @@ pub(crate) fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
 }
 
 /// A peer over IPv4, without UDP encapsulation.
-fn peer(number: u8) -> Bench {
-    remote(number, (LOCAL, PEERS), false)
+fn ipv4_peer(number: u8) -> Bench {
+    peer_bench(number, (LOCAL, PEERS), false)
 }
 
 /// The ESP packet that a peer sends for a datagram from endpoint 70 or 71 to endpoint 0.
-fn from_peer(bench: &mut Bench, number: u8, len: usize) -> Vec<u8> {
+fn esp_from_peer(bench: &mut Bench, number: u8, len: usize) -> Vec<u8> {
     let endpoint = 70 + number;
     bench.send(0, &udp(mac(endpoint), mac(0), v4(endpoint), len)).only(UNDERLAY.0)
 }
@@ -130,10 +130,10 @@ fn frames_cross_the_underlay_encrypted() {
     for ends in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
         for in_udp in [false, true] {
             let mut local = Bench::with(|tables| {
-                overlay(tables, ends.0, ends.1, ends.0.contains(':'));
+                add_overlay(tables, ends.0, ends.1, ends.0.contains(':'));
                 add_encryption(tables, in_udp);
             });
-            let mut remote = remote(0, ends, in_udp);
+            let mut remote = peer_bench(0, ends, in_udp);
             for len in (0..67).chain([257, 1_350]) {
                 let request = udp(mac(0), mac(70), v4(0), len);
                 let esp_packet = local.send(0, &request).only(UNDERLAY.0);
@@ -155,7 +155,7 @@ fn frames_cross_the_underlay_encrypted() {
 
 #[test]
 fn encrypted_network_neither_sends_nor_accepts_cleartext() {
-    let mut bench = local();
+    let mut bench = local_bench();
     let clear = vxlan_from(PEERS[0], &remote_datagram());
     assert_eq!(bench.receive(&clear).dropped, ["cleartext"]);
     // Cleartext is also dropped without any SA.
@@ -176,19 +176,19 @@ fn encrypted_network_neither_sends_nor_accepts_cleartext() {
 
 #[test]
 fn sa_authorizes_only_the_endpoints_of_its_peer() {
-    let mut bench = local();
-    let mut peer_b = peer(1);
-    let valid_packet = from_peer(&mut peer_b, 1, 67);
+    let mut bench = local_bench();
+    let mut peer_b = ipv4_peer(1);
+    let valid_packet = esp_from_peer(&mut peer_b, 1, 67);
     assert_eq!(bench.receive(&valid_packet).ports(), [0]);
     // The second peer claims the first peer's endpoint.
     peer_b.change(|tables| tables.set_identity(0, mac(70), &[v4(70).into()]));
-    let mut forged_packet = from_peer(&mut peer_b, 0, 67);
+    let mut forged_packet = esp_from_peer(&mut peer_b, 0, 67);
     assert_eq!(bench.receive(&forged_packet).dropped, ["spoofed_remote"]);
     // Forging the unauthenticated outer source address does not help.
-    forged_packet = from_peer(&mut peer_b, 0, 67);
+    forged_packet = esp_from_peer(&mut peer_b, 0, 67);
     forged_packet[26..30].copy_from_slice(&[192, 0, 2, 12]);
     assert_eq!(bench.receive(&forged_packet).dropped, ["spoofed_remote"]);
-    let mut translated = from_peer(&mut peer(0), 0, 67);
+    let mut translated = esp_from_peer(&mut ipv4_peer(0), 0, 67);
     translated[26..30].copy_from_slice(&[198, 51, 100, 7]);
     let ports = bench.receive(&translated).ports();
     assert_eq!(ports, [0], "the SA identifies the peer, not the outer address");
@@ -196,15 +196,15 @@ fn sa_authorizes_only_the_endpoints_of_its_peer() {
 
 #[test]
 fn replayed_forged_and_corrupt_packets_are_dropped() {
-    let (mut bench, mut peer_a) = (local(), peer(0));
-    let oldest_packet = from_peer(&mut peer_a, 0, 67);
-    let packet = from_peer(&mut peer_a, 0, 67);
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
+    let oldest_packet = esp_from_peer(&mut peer_a, 0, 67);
+    let packet = esp_from_peer(&mut peer_a, 0, 67);
     assert_eq!(bench.receive(&packet).ports(), [0]);
     for _ in 0..3 {
         assert_eq!(bench.receive(&packet).dropped, ["replayed"]);
     }
     let mut assert_refused = |change: &dyn Fn(&mut Vec<u8>), reason| {
-        let mut packet = from_peer(&mut peer_a, 0, 67);
+        let mut packet = esp_from_peer(&mut peer_a, 0, 67);
         change(&mut packet);
         bench.receive(&packet).assert_dropped(reason);
     };
@@ -216,7 +216,7 @@ fn replayed_forged_and_corrupt_packets_are_dropped() {
     assert_refused(&|packet| packet[33] ^= 1, "not_tunneled");
     assert_refused(&|packet| packet[20] |= 0x20, "outer_fragment");
     for _ in 0..DEFAULT_SIZE {
-        assert_eq!(bench.receive(&from_peer(&mut peer_a, 0, 0)).ports(), [0]);
+        assert_eq!(bench.receive(&esp_from_peer(&mut peer_a, 0, 0)).ports(), [0]);
     }
     assert_eq!(bench.receive(&oldest_packet).dropped, ["too_old"]);
 }
@@ -233,25 +233,25 @@ fn add_cleartext_network(tables: &mut Tables) {
 
 #[test]
 fn encrypted_and_cleartext_networks_share_a_peer() {
-    let mut bench = local();
+    let mut bench = local_bench();
     bench.change(add_cleartext_network);
-    let (peer_a, mut peer_b) = (&mut peer(0), peer(1));
+    let (peer_a, mut peer_b) = (&mut ipv4_peer(0), ipv4_peer(1));
     let inner_frame = udp_between(80, 3);
     bench.send(3, &udp_between(3, 80));
     let clear = vxlan(PEERS[0], LOCAL, CLEAR_VNI, &inner_frame);
     assert_eq!(bench.receive(&clear).only(3), inner_frame);
-    let out = bench.send(3, &udp_between(3, 80)).only(UNDERLAY.0);
-    assert_eq!((out[23], &out[50..]), (17, &udp_between(3, 80)[..]));
+    let tx_frame = bench.send(3, &udp_between(3, 80)).only(UNDERLAY.0);
+    assert_eq!((tx_frame[23], &tx_frame[50..]), (17, &udp_between(3, 80)[..]));
     // One batch in which dropped packets alternate with valid ones.
-    let replayed_packet = from_peer(peer_a, 0, 67);
+    let replayed_packet = esp_from_peer(peer_a, 0, 67);
     assert_eq!(bench.receive(&replayed_packet).ports(), [0]);
     let batch: Vec<_> = (0..201)
         .map(|number| match number % 7 {
             0 => clear.clone(),
-            1 | 2 => from_peer(peer_a, 0, number),
+            1 | 2 => esp_from_peer(peer_a, 0, number),
             3 => replayed_packet.clone(),
             4 => vxlan_from(PEERS[0], &remote_datagram()),
-            5 => from_peer(&mut peer_b, 1, number),
+            5 => esp_from_peer(&mut peer_b, 1, number),
             _ => vxlan("192.0.2.99", LOCAL, VNI, &inner_frame),
         })
         .map(|packet| (UNDERLAY.0, packet))
@@ -268,37 +268,37 @@ fn encrypted_and_cleartext_networks_share_a_peer() {
     assert_eq!(outcome.dropped, ["unknown_peer", "replayed", "cleartext"]);
     // Encrypted packets are accepted even if the network is not yet encrypted here.
     bench.change(|tables| set_encrypted(tables, false));
-    assert_eq!(bench.receive(&from_peer(peer_a, 0, 67)).ports(), [0]);
+    assert_eq!(bench.receive(&esp_from_peer(peer_a, 0, 67)).ports(), [0]);
 }
 
 #[test]
 fn decrypted_packet_with_an_unknown_vni_is_dropped() {
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     bench.change(|tables| change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks.clear()));
-    assert_eq!(bench.receive(&from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_vni"]);
+    assert_eq!(bench.receive(&esp_from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_vni"]);
 }
 
 #[test]
 fn esp_without_any_sa_has_an_unknown_spi() {
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let spis: Vec<_> = bench.tables().inbound.iter().map(|sa| sa.spi).collect();
     bench.change(|tables| spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi)));
-    assert_eq!(bench.receive(&from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_spi"]);
+    assert_eq!(bench.receive(&esp_from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_spi"]);
 }
 
 #[test]
 fn each_flooded_copy_is_encrypted_for_one_peer() {
-    let outcome = local().send(0, &arp_request(0, v4(99)));
+    let outcome = local_bench().send(0, &arp_request(0, v4(99)));
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
     for (number, (_, esp_packet, _)) in (0..).zip(&outcome.out[2..]) {
-        assert_eq!(peer(number).receive(esp_packet).ports(), [0, 1, 2]);
-        assert_eq!(peer(1 - number).receive(esp_packet).dropped, ["not_tunneled"]);
+        assert_eq!(ipv4_peer(number).receive(esp_packet).ports(), [0, 1, 2]);
+        assert_eq!(ipv4_peer(1 - number).receive(esp_packet).dropped, ["not_tunneled"]);
     }
 }
 
 #[test]
 fn gso_packet_leaves_as_encrypted_segments() {
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let (frame, _) = with_partial_checksum(tcp(1, 70, 4 * 1_300 + 67), 16);
     let outcome = bench.send_with(1, &frame, tcp4_gso(1_300, 34));
     assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);
@@ -313,7 +313,7 @@ fn gso_packet_leaves_as_encrypted_segments() {
 #[test]
 fn gso_segments_are_encrypted_even_if_the_transmit_queue_is_flushed_midway() {
     const SEGMENTS: usize = 321;
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let outcome = bench.send_with(1, &tcp(1, 70, SEGMENTS * 200), tcp4_gso(200, 34));
     assert_eq!(outcome.dropped, ["port_full"], "the port's ring holds fewer frames");
     assert!(outcome.out.len() >= 128, "{}", outcome.out.len());
@@ -324,7 +324,7 @@ fn gso_segments_are_encrypted_even_if_the_transmit_queue_is_flushed_midway() {
 
 #[test]
 fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
-    let mut bench = local();
+    let mut bench = local_bench();
     bench.change(|tables| {
         add_cleartext_network(tables);
         tables.set_mtu(TUNNELS[0].0, 1_410);
@@ -337,14 +337,14 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
         assert!(outcome.out[0].1.len() <= 1_514, "{} bytes", outcome.out[0].1.len());
         let answer = bench.send(port.into(), &packet(max + 1)).only(port.into());
         assert_eq!(answer[40..42], u16::try_from(max).unwrap().to_be_bytes(), "the reported MTU");
-        let unknown = too_big::non_ip_frame(port, endpoint_number, max + 1);
-        assert_eq!(bench.send(port.into(), &unknown).dropped, ["too_big"]);
+        let non_ip = too_big::non_ip_frame(port, endpoint_number, max + 1);
+        assert_eq!(bench.send(port.into(), &non_ip).dropped, ["too_big"]);
     }
 }
 
 #[test]
 fn sequence_numbers_survive_table_updates() {
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     for _ in 0..67 {
         let esp_packet = bench.send(0, &udp_between(0, 70)).only(UNDERLAY.0);
         assert_eq!(peer_a.receive(&esp_packet).ports(), [0]);
@@ -359,7 +359,7 @@ fn sequence_numbers_survive_table_updates() {
 #[test]
 fn rekeying_loses_no_packet() {
     const ROUNDS: usize = 20;
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let (mut in_flight, mut sent) = (Vec::new(), Vec::new());
     for epoch in 1..=60 {
         let direction = SaDirection::Out(67 * epoch);
@@ -371,34 +371,34 @@ fn rekeying_loses_no_packet() {
             let lengths = (0..127).map(|number| (number + 127 * round) % 1_009);
             let frames: Vec<_> = lengths.map(|len| udp(mac(0), mac(70), v4(0), len)).collect();
             let batch: Vec<_> = frames.iter().map(|frame| (0, frame.clone())).collect();
-            let in_transit = std::mem::replace(&mut in_flight, bench.send_all(&batch).frames());
-            if !in_transit.is_empty() {
-                let received_frames = peer_a.send_all(&in_transit).out;
+            let previous_batch = std::mem::replace(&mut in_flight, bench.send_all(&batch).frames());
+            if !previous_batch.is_empty() {
+                let received_frames = peer_a.send_all(&previous_batch).out;
                 let received_frames: Vec<_> =
                     received_frames.into_iter().map(|(_, frame, _)| frame).collect();
                 assert!(received_frames == sent, "epoch {epoch}, round {round}");
             }
             sent = frames;
         }
-        let old = SaDirection::Out(67 * (epoch - 1)).spi();
-        peer_a.change(|tables| assert!(tables.inbound.remove(old).is_some()));
+        let old_spi = SaDirection::Out(67 * (epoch - 1)).spi();
+        peer_a.change(|tables| assert!(tables.inbound.remove(old_spi).is_some()));
     }
 }
 
 #[test]
 fn esp_does_not_allocate() {
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let request = udp_between(0, 70);
-    let esp_packets: Vec<_> = (0..67).map(|_| from_peer(&mut peer_a, 0, 67)).collect();
+    let esp_packets: Vec<_> = (0..67).map(|_| esp_from_peer(&mut peer_a, 0, 67)).collect();
     // Warm up, so that one-time allocations are not counted.
     bench.receive(&esp_packets[0]);
     bench.send(0, &request);
     for esp_packet in &esp_packets[1..] {
         for (port, frame) in [(UNDERLAY.0, esp_packet), (0, &request)] {
-            let mut batch = bench.batch(port, frame, 1);
-            let before = allocations();
-            bench.walk(&mut batch);
-            assert_eq!(allocations(), before);
+            let mut batch = bench.repeat_frame(port, frame, 1);
+            let old_allocations = allocations();
+            bench.run_pipeline(&mut batch);
+            assert_eq!(allocations(), old_allocations);
             bench.discard_output();
         }
     }
@@ -406,11 +406,11 @@ fn esp_does_not_allocate() {
 
 #[test]
 fn trace_shows_encryption_and_decryption() {
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let trace = bench.trace(0, &udp_between(0, 70));
     let spi = SaDirection::Out(0).spi();
     assert!(trace.contains(&TraceEvent::Sealed { spi, number: 1 }), "{trace:?}");
-    let packet = from_peer(&mut peer_a, 0, 67);
+    let packet = esp_from_peer(&mut peer_a, 0, 67);
     let trace = bench.trace(UNDERLAY.0, &packet);
     let ingress_of = |event: &TraceEvent| match event {
         TraceEvent::Entered { port, len, .. } => Some((*port, *len as usize)),
@@ -426,15 +426,15 @@ fn trace_shows_encryption_and_decryption() {
 
 #[test]
 fn capture_shows_esp_packets_and_inner_frames() {
-    let (mut bench, mut peer_a) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local_bench(), ipv4_peer(0));
     let mut recording =
         bench.capture(CaptureSpec { port: None, filter: Filter::ANY, snaplen: 2_048 });
     let inner_frame = udp_between(70, 0);
-    let packet = from_peer(&mut peer_a, 0, 67);
+    let packet = esp_from_peer(&mut peer_a, 0, 67);
     assert_eq!(bench.receive(&packet).only(0), inner_frame);
     assert_eq!(bench.receive(&packet).dropped, ["replayed"]);
     let frame = udp_between(0, 70);
-    let out = bench.send(0, &frame).only(UNDERLAY.0);
+    let tx_frame = bench.send(0, &frame).only(UNDERLAY.0);
     let expected = [
         (UNDERLAY, Event::Received, packet.clone()),
         (TUNNELS[0], Event::Received, inner_frame.clone()),
@@ -442,15 +442,15 @@ fn capture_shows_esp_packets_and_inner_frames() {
         (UNDERLAY, Event::Dropped(pipelines::drops::REPLAYED), packet),
         (PortId(0), Event::Received, frame.clone()),
         (TUNNELS[0], Event::Sent, frame),
-        (UNDERLAY, Event::Sent, out),
+        (UNDERLAY, Event::Sent, tx_frame),
     ];
-    assert_eq!(records(&mut recording), expected);
+    assert_eq!(take_captured(&mut recording), expected);
     assert!(bench.stop_capturing());
 }
 
 #[test]
 fn iv_is_never_repeated() {
-    let mut bench = local();
+    let mut bench = local_bench();
     let mut ivs = BTreeSet::new();
     for number in 0..257 {
         let outcome = bench.send(0, &udp(mac(0), mac(70), v4(0), number));

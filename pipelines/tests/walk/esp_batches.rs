@@ -5,14 +5,14 @@ use dataplane::port::udp::Batch;
 use dataplane::wire::gso::{Finish, Segmentation};
 use pipelines::tables::tunnels::Tunnel;
 
-use crate::esp::{add_encryption, remote};
+use crate::esp::{add_encryption, peer_bench};
 use crate::prelude::*;
 
 const MSS: u16 = 1_300;
 
 /// An endpoint that accepts GSO packets, and one that does not.
-const WITH_GSO: u8 = 1;
-const WITHOUT_GSO: u8 = 0;
+const GSO_PORT: u8 = 1;
+const NON_GSO_PORT: u8 = 0;
 
 /// A peer with endpoint 70 at its port 0, and the local host. Both use ESP in UDP, as over sockets.
 struct Link {
@@ -26,10 +26,10 @@ impl Link {
     fn new(is_v6: bool) -> Self {
         let ends = if is_v6 { (LOCAL6, PEERS6) } else { (LOCAL, PEERS) };
         let local = Bench::with(|tables| {
-            overlay(tables, ends.0, ends.1, false);
+            add_overlay(tables, ends.0, ends.1, false);
             add_encryption(tables, true);
         });
-        let mut peer = remote(0, ends, true);
+        let mut peer = peer_bench(0, ends, true);
         let no_checksum =
             |tunnel: &mut Tunnel| Arc::make_mut(&mut tunnel.underlay).checksum = false;
         peer.change(|tables| change_tunnel(tables, TUNNELS[0], no_checksum));
@@ -42,13 +42,13 @@ impl Link {
 
     /// Receives each group of datagrams as one batch, all in one call.
     fn receive(&mut self, groups: &[&[Vec<u8>]]) -> Outcome {
-        let join = |datagrams: &&[Vec<u8>]| {
+        let build_batch = |datagrams: &&[Vec<u8>]| {
             let payloads = datagrams.iter().flat_map(|datagram| &datagram[self.headers_len..]);
             let frame = datagrams[0][..self.headers_len].iter().chain(payloads).copied().collect();
             let payload_len = u16::try_from(datagrams[0].len() - self.headers_len).unwrap();
             (frame, if datagrams.len() > 1 { Batch::offload(payload_len) } else { Offload::PLAIN })
         };
-        self.local.send_datagram_batches(&Vec::from_iter(groups.iter().map(join)))
+        self.local.send_datagram_batches(&Vec::from_iter(groups.iter().map(build_batch)))
     }
 }
 
@@ -80,12 +80,12 @@ fn bulk_segments(to: u8) -> Vec<Vec<u8>> {
 
 /// The payloads of the transmitted datagrams, each with its outer addresses and ports.
 fn datagrams(outcome: &Outcome, headers_len: usize) -> Vec<Vec<u8>> {
-    let addresses = if headers_len == 42 { 26..38 } else { 22..58 };
+    let address_range = if headers_len == 42 { 26..38 } else { 22..58 };
     let mut datagrams = Vec::new();
     for (_, frame, offload) in &outcome.out {
         let size = if offload.gso == Gso::Udp { offload.gso_size.into() } else { frame.len() };
         let payloads = frame[headers_len..].chunks(size);
-        datagrams.extend(payloads.map(|payload| [&frame[addresses.clone()], payload].concat()));
+        datagrams.extend(payloads.map(|payload| [&frame[address_range.clone()], payload].concat()));
     }
     datagrams
 }
@@ -127,13 +127,13 @@ fn batch_stops_when_the_sa_runs_out_of_sequence_numbers() {
 fn received_segments_are_merged_across_batches() {
     for is_v6 in [false, true] {
         let mut link = Link::new(is_v6);
-        let (frame, offload) = gso_packet(WITH_GSO, 65_000);
+        let (frame, offload) = gso_packet(GSO_PORT, 65_000);
         let esp_datagrams = link.encrypt(&segments(&(frame.clone(), offload)));
         let outcome = link.receive(&[&esp_datagrams[..44], &esp_datagrams[44..]]);
-        assert!(outcome.out == [(WITH_GSO.into(), frame, offload)]);
+        assert!(outcome.out == [(GSO_PORT.into(), frame, offload)]);
         assert_eq!(link.local.tunnels[0].rx_packets.read(), 1);
 
-        let frames = bulk_segments(WITHOUT_GSO);
+        let frames = bulk_segments(NON_GSO_PORT);
         let esp_datagrams = link.encrypt(&frames);
         let outcome =
             link.receive(&[&esp_datagrams[..3], &esp_datagrams[3..4], &esp_datagrams[4..]]);
@@ -144,7 +144,7 @@ fn received_segments_are_merged_across_batches() {
 #[test]
 fn merged_tcp_segments_do_not_exceed_the_maximum_outer_ip_length() {
     let mut link = Link::new(false);
-    let frames = segments(&gso_packet(WITH_GSO, 65_480));
+    let frames = segments(&gso_packet(GSO_PORT, 65_480));
     let esp_datagrams = link.encrypt(&frames);
     let outcome = link.receive(&[&esp_datagrams[..44], &esp_datagrams[44..]]);
     assert_eq!(outcome.out.len(), 2);
@@ -155,13 +155,13 @@ fn merged_tcp_segments_do_not_exceed_the_maximum_outer_ip_length() {
 fn segment_with_a_bad_checksum_stays_invalid() {
     // Corrupts the inner IPv4 header checksum or a payload byte, in the first, a middle and the last segment.
     for (index, offset) in [0, 4, 9].into_iter().flat_map(|index| [(index, 24), (index, 100)]) {
-        let (mut link, mut frames) = (Link::new(false), bulk_segments(WITH_GSO));
+        let (mut link, mut frames) = (Link::new(false), bulk_segments(GSO_PORT));
         frames[index][offset] ^= 1;
         let (esp_datagrams, mut unbatched) = (link.encrypt(&frames), Link::new(false).local);
         let expected: Vec<_> =
             esp_datagrams.iter().flat_map(|datagram| unbatched.receive(datagram).out).collect();
         let outcome = link.receive(&[&esp_datagrams]);
-        let corrupt_output = (WITH_GSO.into(), frames[index].clone(), Offload::PLAIN);
+        let corrupt_output = (GSO_PORT.into(), frames[index].clone(), Offload::PLAIN);
         assert_eq!(outcome.out.contains(&corrupt_output), expected.contains(&corrupt_output));
         assert!(delivered_frames(outcome).iter().eq(expected.iter().map(|(_, frame, _)| frame)));
     }
@@ -177,7 +177,7 @@ fn invalid_datagram_is_dropped_from_its_batch() {
         ("replayed", |esp_datagrams| esp_datagrams[4] = esp_datagrams[3].clone()),
     ];
     for (reason, damage) in cases {
-        let (mut link, mut frames) = (Link::new(false), bulk_segments(WITH_GSO));
+        let (mut link, mut frames) = (Link::new(false), bulk_segments(GSO_PORT));
         let mut esp_datagrams = link.encrypt(&frames);
         damage(&mut esp_datagrams);
         let outcome = link.receive(&[&esp_datagrams]);
@@ -189,7 +189,7 @@ fn invalid_datagram_is_dropped_from_its_batch() {
 
 #[test]
 fn congestion_mark_applies_only_to_its_batch() {
-    let (mut link, frames) = (Link::new(false), bulk_segments(WITH_GSO));
+    let (mut link, frames) = (Link::new(false), bulk_segments(GSO_PORT));
     let mut esp_datagrams = link.encrypt(&frames);
     esp_datagrams[5][15] |= 0b11;
     let outcome = link.receive(&[&esp_datagrams[..5], &esp_datagrams[5..]]);
@@ -200,8 +200,8 @@ fn congestion_mark_applies_only_to_its_batch() {
 #[test]
 fn udp_datagrams_and_other_flows_are_not_merged() {
     let mut link = Link::new(false);
-    let datagram = udp(mac(70), mac(WITH_GSO), v4(70), usize::from(MSS) + 12);
-    let (first, second) = (bulk_segments(WITH_GSO), bulk_segments(WITHOUT_GSO));
+    let datagram = udp(mac(70), mac(GSO_PORT), v4(70), usize::from(MSS) + 12);
+    let (first, second) = (bulk_segments(GSO_PORT), bulk_segments(NON_GSO_PORT));
     let frames = [&first[0], &second[1], &first[1], &datagram, &datagram].map(Vec::clone);
     let esp_datagrams = link.encrypt(&frames);
     let outcome = link.receive(&[&esp_datagrams]);

@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 
 use crate::cache::connections;
-use crate::esp::{add_encryption, seal};
+use crate::esp::{add_encryption, build_esp};
 use crate::offload::differential::{Change, changes};
 use crate::overlay::vxlan;
 use crate::prelude::*;
@@ -40,24 +40,24 @@ struct Frame {
 
 #[test]
 fn fast_path_matches_slow_path_for_vxlan() {
-    compare((LOCAL, PEERS), false);
-    compare((LOCAL6, PEERS6), false);
+    compare_paths((LOCAL, PEERS), false);
+    compare_paths((LOCAL6, PEERS6), false);
 }
 
 #[test]
 fn fast_path_matches_slow_path_for_esp() {
-    compare((LOCAL, PEERS), true);
-    compare((LOCAL6, PEERS6), true);
+    compare_paths((LOCAL, PEERS), true);
+    compare_paths((LOCAL6, PEERS6), true);
 }
 
-fn compare(hosts: Hosts, is_encrypted: bool) {
-    let tables = |tables: &mut Tables| {
-        overlay(tables, hosts.0, hosts.1, hosts.0.contains(':'));
+fn compare_paths(hosts: Hosts, is_encrypted: bool) {
+    let configure = |tables: &mut Tables| {
+        add_overlay(tables, hosts.0, hosts.1, hosts.0.contains(':'));
         if is_encrypted {
             add_encryption(tables, hosts.0.contains(':'));
         }
     };
-    let mut benches = [(); 3].map(|()| Bench::with(tables));
+    let mut benches = [(); 3].map(|()| Bench::with(configure));
     add_installer(&mut benches[2], false);
     let initial_tables = benches.each_ref().map(Bench::tables);
     let (events, _reader) = RingBuffer::new(1);
@@ -95,8 +95,8 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
     assert!(benches[1].is_traced());
     let fast_path_counts = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
     assert!(matches!(fast_path_counts, [(4000..), 0, (2000..)]), "{fast_path_counts:?}");
-    let traffic = |peer: &Arc<PortCounters>| peer.rx_packets.read().min(peer.tx_packets.read());
-    let per_peer = benches[0].tunnels.each_ref().map(traffic);
+    let min_packets = |peer: &Arc<PortCounters>| peer.rx_packets.read().min(peer.tx_packets.read());
+    let per_peer = benches[0].tunnels.each_ref().map(min_packets);
     assert!(forwarded_frames > 4 * STEPS);
     assert!(per_peer.iter().all(|count| *count > 300), "{per_peer:?}");
 }
@@ -127,8 +127,8 @@ impl Frame {
         }
         corrupt(&mut frame, self.damage);
         if let Some(number) = sequence_number.filter(|_| is_remote && !self.is_clear) {
-            let sealed = seal(u32::from(from - 70), number, &frame, hosts.0.contains(':'));
-            return (sealed, Offload::PLAIN);
+            let esp_frame = build_esp(u32::from(from - 70), number, &frame, hosts.0.contains(':'));
+            return (esp_frame, Offload::PLAIN);
         }
         let csum_offset = if self.flags.is_some() { 16 } else { 6 };
         let is_partial = self.checksum == Checksum::Partial;

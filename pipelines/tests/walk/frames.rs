@@ -145,7 +145,7 @@ pub(crate) fn echo6(from: MacAddr, to: MacAddr, ip: ([u8; 16], [u8; 16]), len: u
 
 /// Parses a TCP, UDP or ICMP packet, and checks its lengths and checksums.
 #[track_caller]
-pub(crate) fn verified(frame: &[u8]) -> PacketHeaders<'_> {
+pub(crate) fn parse_checked(frame: &[u8]) -> PacketHeaders<'_> {
     let packet = PacketHeaders::from_ethernet_slice(frame).unwrap();
     let (mut transport, payload) = (packet.transport.clone().unwrap(), packet.payload.slice());
     match packet.net.as_ref().unwrap() {
@@ -162,7 +162,7 @@ pub(crate) fn verified(frame: &[u8]) -> PacketHeaders<'_> {
 
 /// The payload of a TCP segment with valid checksums.
 pub(crate) fn tcp_payload(frame: &[u8]) -> &[u8] {
-    let packet = verified(frame);
+    let packet = parse_checked(frame);
     assert!(packet.transport.unwrap().tcp().is_some());
     packet.payload.slice()
 }
@@ -212,7 +212,7 @@ pub(crate) fn counting(len: usize) -> Vec<u8> {
 
 /// A neighbour discovery message, with an optional link-layer address option.
 pub(crate) struct Neighbor {
-    pub(crate) kind: u8,
+    pub(crate) icmp_type: u8,
     pub(crate) source: MacAddr,
     pub(crate) from: [u8; 16],
     pub(crate) target: [u8; 16],
@@ -223,7 +223,7 @@ pub(crate) struct Neighbor {
 impl Neighbor {
     pub(crate) fn solicitation(from: u8, target: [u8; 16]) -> Self {
         let (source, option) = (mac(from), Some((1, mac(from))));
-        Self { kind: 135, source, from: v6(from), target, option, hop_limit: 255 }
+        Self { icmp_type: 135, source, from: v6(from), target, option, hop_limit: 255 }
     }
 
     pub(crate) fn frame(&self) -> Vec<u8> {
@@ -233,7 +233,7 @@ impl Neighbor {
             body.extend(mac.0);
         }
         let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, self.target[15]];
-        let kind = Icmpv6Type::Unknown { type_u8: self.kind, code_u8: 0, bytes5to8: [0; 4] };
+        let kind = Icmpv6Type::Unknown { type_u8: self.icmp_type, code_u8: 0, bytes5to8: [0; 4] };
         let dst_mac = MacAddr([0x33, 0x33, 0xff, 0, 0, self.target[15]]);
         let builder = ethernet(self.source, dst_mac).ipv6(self.from, group, self.hop_limit);
         build(|frame| builder.icmpv6(kind).write(frame, &body))
@@ -246,14 +246,14 @@ pub(crate) fn tagged(frame: &[u8], types: &[u16]) -> Vec<u8> {
 
 /// Inserts a destination options header of `units` times eight bytes (RFC 8200, 4.6). It holds one unknown option
 /// that receivers skip.
-pub(crate) fn behind_options(frame: &[u8], units: u8) -> Vec<u8> {
-    let bytes = 8 * usize::from(units);
-    let mut extended = frame[..54].to_vec();
+pub(crate) fn with_dest_options(frame: &[u8], units: u8) -> Vec<u8> {
+    let options_len = 8 * usize::from(units);
+    let mut new_frame = frame[..54].to_vec();
     let length = u16::from_be_bytes([frame[18], frame[19]]) + u16::from(units) * 8;
-    extended[18..20].copy_from_slice(&length.to_be_bytes());
-    extended[20] = 60;
-    extended.extend([frame[20], units - 1, 0x1e, u8::try_from(bytes - 4).unwrap()]);
-    extended.resize(54 + bytes, 0);
-    extended.extend(&frame[54..]);
-    extended
+    new_frame[18..20].copy_from_slice(&length.to_be_bytes());
+    new_frame[20] = 60;
+    new_frame.extend([frame[20], units - 1, 0x1e, u8::try_from(options_len - 4).unwrap()]);
+    new_frame.resize(54 + options_len, 0);
+    new_frame.extend(&frame[54..]);
+    new_frame
 }

@@ -22,7 +22,7 @@ fn bench() -> Bench {
 }
 
 /// A datagram from a port of endpoint 0 through the gateway.
-fn outbound(source: u16, (to, port): (&str, u16), payload: &[u8]) -> Vec<u8> {
+fn outbound_udp(source: u16, (to, port): (&str, u16), payload: &[u8]) -> Vec<u8> {
     packet([mac(0), GATEWAY], [(address(0, false), source), (ip(to), port)], UDP, payload)
 }
 
@@ -49,10 +49,10 @@ fn packets_via_the_host_keep_their_addresses_and_ttl() {
 #[test]
 fn other_protocols_and_fragments_in_any_order_reach_the_kernel() {
     let mut bench = bench();
-    let mut gre = outbound(67, (REMOTE[0], 257), b"odd");
+    let mut gre = outbound_udp(67, (REMOTE[0], 257), b"odd");
     gre[23] = 47;
     fill_checksum(&mut gre[14..34]);
-    let fragments = fragment_packet(&outbound(67, (REMOTE[0], 257), &[7; 4001]), 7);
+    let fragments = fragment_packet(&outbound_udp(67, (REMOTE[0], 257), &[7; 4001]), 7);
     for frame in fragments.iter().rev().chain([&gre]) {
         assert_eq!(bench.send(0, frame).only(HOST.into())[12..], frame[12..]);
     }
@@ -76,7 +76,7 @@ fn network_with_a_duplicate_subnet_uses_snat() {
 #[test]
 fn existing_connection_keeps_snat_after_the_host_gets_a_route() {
     let mut bench = Bench::with(add_egress_nat);
-    let datagram_from = |port| outbound(port, (REMOTE[0], 443), b"?");
+    let datagram_from = |port| outbound_udp(port, (REMOTE[0], 443), b"?");
     let translated = bench.send(0, &datagram_from(50_000)).only(HOST.into());
     bench.change(add_routes);
     assert_eq!(bench.send(0, &datagram_from(50_000)).only(HOST.into()), translated);
@@ -86,7 +86,7 @@ fn existing_connection_keeps_snat_after_the_host_gets_a_route() {
 #[test]
 fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
     let mut bench = bench();
-    let datagram_to = |to, port| outbound(67, (to, port), b"?");
+    let datagram_to = |to, port| outbound_udp(67, (to, port), b"?");
     let query = bench.send(0, &datagram_to(GATEWAYS[0], 53));
     assert_eq!((query.ports(), query.punted), (vec![], 1));
     bench.change(|tables| {
@@ -110,7 +110,7 @@ fn host_cannot_reach_remote_endpoints_and_endpoints_cannot_forge_vxlan() {
         let error = bench.send(HOST.into(), &frame).only(HOST.into());
         assert_eq!((error[23], error[34], error[35]), (1, 3, 1), "host unreachable");
     }
-    let to_peer = |port| outbound(67, (PEERS[0], port), &[7; 4001]);
+    let to_peer = |port| outbound_udp(67, (PEERS[0], port), &[7; 4001]);
     for (port, expected) in [(4790, vec![u16::from(HOST)]), (4789, vec![])] {
         let ports =
             bench.send(0, &fragment_packet(&to_peer(port), port.to_le_bytes()[0])[0]).ports();
@@ -136,10 +136,10 @@ fn each_endpoint_has_its_own_punt_limit_for_dns_over_tcp() {
         let limits = Limits { questions, rest, senders: [first, second].into(), refusals };
         tables.segment_mut(SECURED).host.as_mut().unwrap().limits = Arc::new(limits);
     });
-    let mut punted = |port: u8| -> usize {
+    let mut count_punts = |port: u8| -> usize {
         let ends = [(address(port, false), 67), (ip(GATEWAYS[0]), 53)];
         let segment = packet([mac(port), GATEWAY], ends, TCP, b"");
         (0..20).map(|_| bench.send(port.into(), &segment).punted).sum()
     };
-    assert_eq!([punted(0), punted(1)], [5, 5]);
+    assert_eq!([count_punts(0), count_punts(1)], [5, 5]);
 }

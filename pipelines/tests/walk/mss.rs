@@ -20,18 +20,18 @@ fn with_mss(mss: u16) -> impl FnOnce(&mut TcpHeader) {
 }
 
 /// The TCP header of a frame, after checking its checksum.
-fn segment(frame: &[u8]) -> TcpHeader {
-    verified(frame).transport.unwrap().tcp().unwrap()
+fn tcp_header(frame: &[u8]) -> TcpHeader {
+    parse_checked(frame).transport.unwrap().tcp().unwrap()
 }
 
 fn mss_of(frame: &[u8]) -> Option<u16> {
-    segment(frame).options_iterator().find_map(|option| match option {
+    tcp_header(frame).options_iterator().find_map(|option| match option {
         Ok(TcpOptionElement::MaximumSegmentSize(mss)) => Some(mss),
         _ => None,
     })
 }
 
-fn sent_inner(bench: &mut Bench, frame: &[u8]) -> Vec<u8> {
+fn inner_tx_frame(bench: &mut Bench, frame: &[u8]) -> Vec<u8> {
     bench.send(0, frame).only(UNDERLAY.0)[50..].to_vec()
 }
 
@@ -47,7 +47,7 @@ fn mss_is_clamped_to_the_tunnel_mtu() {
                     with_mss(mss)(header);
                     header.ack = ack;
                 });
-                assert_eq!(mss_of(&sent_inner(&mut bench, &frame)), Some(expected));
+                assert_eq!(mss_of(&inner_tx_frame(&mut bench, &frame)), Some(expected));
             }
         }
     }
@@ -76,7 +76,7 @@ fn mss_is_unchanged_without_syn_or_tunnel() {
             with_mss(8_960)(header);
             change(header);
         });
-        assert_eq!(sent_inner(&mut bench, &frame), frame);
+        assert_eq!(inner_tx_frame(&mut bench, &frame), frame);
     }
 }
 
@@ -101,7 +101,7 @@ proptest! {
     /// valid.
     #[test]
     fn clamping_handles_arbitrary_tcp_options(
-        words in prop::collection::vec(any_word(), 0..=10),
+        words in prop::collection::vec(any_option_word(), 0..=10),
         mtu in 68u16..2_000,
         corruption in 0usize..8,
     ) {
@@ -115,7 +115,7 @@ proptest! {
         if corruption == 0 {
             frame[46] = 0xf0;
         }
-        let sent_inner = sent_inner(&mut bench, &frame);
+        let sent_inner = inner_tx_frame(&mut bench, &frame);
         prop_assert_eq!(sent_inner.len(), frame.len());
         if corruption == 0 {
             if options.len() < 40 {
@@ -124,8 +124,8 @@ proptest! {
             return Ok(());
         }
         // The sender's port has an MTU of 1,500 bytes.
-        let limit = mtu.clamp(150, 1_500) - 40;
-        let options_of = |frame: &[u8]| -> Vec<_> { segment(frame).options_iterator().collect() };
+        let max_mss = mtu.clamp(150, 1_500) - 40;
+        let options_of = |frame: &[u8]| -> Vec<_> { tcp_header(frame).options_iterator().collect() };
         let (before, after) = (options_of(&frame), options_of(&sent_inner));
         let is_valid = before.iter().all(Result::is_ok);
         prop_assert_eq!(before.len(), after.len());
@@ -134,7 +134,7 @@ proptest! {
             match (before, after) {
                 (Ok(MaximumSegmentSize(old)), Ok(MaximumSegmentSize(new))) => {
                     // etherparse is stricter about other options than the pipeline.
-                    prop_assert!(new == old.min(limit) || !is_valid && new == old);
+                    prop_assert!(new == old.min(max_mss) || !is_valid && new == old);
                 }
                 (before, after) => prop_assert_eq!(before, after),
             }
@@ -142,7 +142,7 @@ proptest! {
     }
 }
 
-fn any_word() -> impl Strategy<Value = [u8; 4]> {
+fn any_option_word() -> impl Strategy<Value = [u8; 4]> {
     prop_oneof![
         any::<u16>().prop_map(|mss| [2, 4, mss.to_be_bytes()[0], mss.to_be_bytes()[1]]),
         Just([1, 1, 4, 2]),

@@ -104,8 +104,8 @@ fn peers_may_send_proxy_reports_and_queries() {
     assert_eq!(from_peer(&report((SNOOPING_MAC, [0; 4]))).punted, 1);
     assert_eq!(from_peer(&report((mac(0), [0; 4]))).dropped, ["spoofed_remote"]);
     let query = igmp::query(None, std::time::Duration::from_secs(1), 125);
-    let bridge = (mac(99), [0; 4]);
-    let query = packet(bridge, igmp::ALL_SYSTEMS, IpNumber::IGMP, &query);
+    let querier = (mac(99), [0; 4]);
+    let query = packet(querier, igmp::ALL_SYSTEMS, IpNumber::IGMP, &query);
     assert_eq!(from_peer(&query).punted, 1, "a bridge may send queries");
     let datagram = packet((SNOOPING_MAC, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
     assert_eq!(from_peer(&datagram).dropped, ["spoofed_remote"]);
@@ -117,11 +117,11 @@ fn peers_may_send_proxy_reports_and_queries() {
 #[test]
 fn reachability_probes_from_peers_are_punted_and_rate_limited() {
     let mut bench = Bench::with(enable_snooping);
-    let hello = Greeting::Hello { to: mac(0) };
+    let probe = Greeting::Hello { to: mac(0) };
     let mut from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
-    assert_eq!(from_peer(&hello.frame(mac(99))).dropped, ["spoofed_remote"]);
-    assert_eq!(from_peer(&hello.frame(SNOOPING_MAC)[..20]).dropped, ["spoofed_remote"]);
-    let results: Vec<_> = (0..9).map(|_| from_peer(&hello.frame(SNOOPING_MAC))).collect();
+    assert_eq!(from_peer(&probe.frame(mac(99))).dropped, ["spoofed_remote"]);
+    assert_eq!(from_peer(&probe.frame(SNOOPING_MAC)[..20]).dropped, ["spoofed_remote"]);
+    let results: Vec<_> = (0..9).map(|_| from_peer(&probe.frame(SNOOPING_MAC))).collect();
     assert_eq!(results[0].punted, 1);
     assert!(results.iter().all(|result| result.punted + result.dropped.len() == 1));
     assert_eq!(results[8].dropped, ["punt_limit"]);

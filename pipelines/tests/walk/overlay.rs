@@ -29,7 +29,7 @@ pub(crate) const REASONS: [&str; 10] = [
 ];
 
 /// Adds two peers, with endpoints 70 and 71 of the secured network.
-pub(crate) fn overlay(tables: &mut Tables, local: &str, peers: [&str; 2], checksum: bool) {
+pub(crate) fn add_overlay(tables: &mut Tables, local: &str, peers: [&str; 2], checksum: bool) {
     let underlay = Underlay { id: UNDERLAY, address: ip(local), port: 4789, checksum };
     let underlay = Arc::new(underlay);
     let vni = Vni::new(VNI).unwrap();
@@ -57,7 +57,7 @@ pub(crate) fn overlay(tables: &mut Tables, local: &str, peers: [&str; 2], checks
 
 /// The overlay over IPv4, without outer checksums.
 pub(crate) fn overlay_over_v4(tables: &mut Tables) {
-    overlay(tables, LOCAL, PEERS, false);
+    add_overlay(tables, LOCAL, PEERS, false);
 }
 
 pub(crate) fn change_tunnel(tables: &mut Tables, port: PortId, change: impl FnOnce(&mut Tunnel)) {
@@ -66,11 +66,11 @@ pub(crate) fn change_tunnel(tables: &mut Tables, port: PortId, change: impl FnOn
 }
 
 /// Takes the port, event and bytes of every captured frame.
-pub(crate) fn records(recording: &mut Recording) -> Vec<(PortId, Event, Vec<u8>)> {
+pub(crate) fn take_captured(recording: &mut Recording) -> Vec<(PortId, Event, Vec<u8>)> {
     let mut bytes = Vec::new();
-    let next =
+    let next_record =
         || recording.take(&mut bytes).map(|record| (record.port, record.event, bytes.clone()));
-    std::iter::from_fn(next).collect()
+    std::iter::from_fn(next_record).collect()
 }
 
 pub(crate) fn vxlan(from: &str, to: &str, vni: u32, inner: &[u8]) -> Vec<u8> {
@@ -89,7 +89,7 @@ pub(crate) fn remote_datagram() -> Vec<u8> {
 }
 
 /// Checks a VXLAN packet's outer headers, and returns its inner frame.
-fn inner(frame: &[u8], from: &str, to: &str) -> Vec<u8> {
+fn inner_frame_of(frame: &[u8], from: &str, to: &str) -> Vec<u8> {
     let packet = SlicedPacket::from_ethernet(frame).unwrap();
     let ends: [IpAddr; 2] = match packet.net {
         Some(NetSlice::Ipv4(ip)) => {
@@ -116,24 +116,24 @@ fn frame_for_a_remote_endpoint_is_encapsulated() {
     let frame = udp_between(0, 70);
     let output = bench.send(0, &frame).only(UNDERLAY.0);
     assert_eq!((&output[..6], &output[6..12]), (&MACS.1.0[..], &MACS.0.0[..]));
-    assert_eq!(inner(&output, LOCAL, PEERS[0]), frame);
+    assert_eq!(inner_frame_of(&output, LOCAL, PEERS[0]), frame);
     assert_eq!(output[40..42], [0, 0], "no checksum");
     assert_eq!(bench.tunnels[0].tx_packets.read(), 1);
     assert_eq!(bench.tunnels[0].tx_bytes.read(), frame.len() as u64);
     let second_frame = udp(mac(0), mac(71), v4(0), 257);
     let output = bench.send(0, &second_frame).only(UNDERLAY.0);
-    assert_eq!(inner(&output, LOCAL, PEERS[1]), second_frame);
+    assert_eq!(inner_frame_of(&output, LOCAL, PEERS[1]), second_frame);
 }
 
 #[test]
 fn outer_udp_checksums_are_valid() {
     for (local, peer) in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
-        let mut bench = Bench::with(|tables| overlay(tables, local, peer, true));
+        let mut bench = Bench::with(|tables| add_overlay(tables, local, peer, true));
         for length in [0, 1, 66, 67, 257, 1_400] {
             let frame = udp(mac(0), mac(70), v4(0), length);
             let output = bench.send(0, &frame).only(UNDERLAY.0);
-            assert_eq!(inner(&output, local, peer[0]), frame);
-            verified(&output);
+            assert_eq!(inner_frame_of(&output, local, peer[0]), frame);
+            parse_checked(&output);
             // A received packet with a checksum is accepted too.
             let reply = vxlan(peer[0], local, VNI, &remote_datagram());
             assert_eq!(bench.receive(&reply).only(1), remote_datagram());
@@ -144,7 +144,7 @@ fn outer_udp_checksums_are_valid() {
 #[test]
 fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
     for (local, peer) in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
-        let mut bench = Bench::with(|tables| overlay(tables, local, peer, false));
+        let mut bench = Bench::with(|tables| add_overlay(tables, local, peer, false));
         let mut packet = vxlan(peer[0], local, VNI, &remote_datagram());
         assert_eq!(bench.receive(&packet).only(1), remote_datagram());
         assert_eq!(bench.tunnels[0].rx_packets.read(), 1);
@@ -155,12 +155,12 @@ fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
         let inner_frame = udp6(mac(71), mac(1), v6(71));
         let mut packet = vxlan(peer[1], local, VNI, &inner_frame);
         // Clear the checksum, which covers the reserved bits. The kernel's VXLAN device rejects them too.
-        let udp = packet.len() - inner_frame.len() - 16;
-        packet[udp + 6..udp + 8].fill(0);
+        let udp_offset = packet.len() - inner_frame.len() - 16;
+        packet[udp_offset + 6..udp_offset + 8].fill(0);
         assert_eq!(bench.receive(&packet).only(1), inner_frame);
         for (offset, bit) in [(8, 0x80), (8, 0x01), (9, 0x40), (11, 0x01), (15, 0x01)] {
             let mut with_reserved_bit = packet.clone();
-            with_reserved_bit[udp + offset] |= bit;
+            with_reserved_bit[udp_offset + offset] |= bit;
             let outcome = bench.receive(&with_reserved_bit);
             assert_eq!((outcome.ports().len(), outcome.dropped.len()), (0, 1), "byte {offset}");
         }
@@ -212,7 +212,7 @@ fn flood_reaches_peers_with_split_horizon() {
     let outcome = bench.send(0, &request);
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
     for (number, peer) in [(2, PEERS[0]), (3, PEERS[1])] {
-        assert_eq!(inner(&outcome.out[number].1, LOCAL, peer), request);
+        assert_eq!(inner_frame_of(&outcome.out[number].1, LOCAL, peer), request);
     }
     let request = vxlan_from(PEERS[0], &arp_request(70, v4(99)));
     assert_eq!(bench.receive(&request).ports(), [0, 1, 2]);
@@ -224,17 +224,17 @@ fn storm_control_is_per_peer() {
     bench.change(|tables| {
         tables.ports.row_mut(TUNNELS[0].index()).storm = Some(Arc::new(RateLimiter::new(20)));
     });
-    let unknown = udp_between(70, 99);
-    for flooded_frame in [broadcast(70), unknown.clone()] {
+    let unknown_unicast = udp_between(70, 99);
+    for flooded_frame in [broadcast(70), unknown_unicast.clone()] {
         let outcome = bench.receive(&vxlan_from(PEERS[0], &flooded_frame));
         assert_eq!(outcome.ports(), [0, 1, 2]);
     }
-    for flooded_frame in [broadcast(70), unknown] {
+    for flooded_frame in [broadcast(70), unknown_unicast] {
         bench.receive(&vxlan_from(PEERS[0], &flooded_frame)).assert_dropped("storm");
     }
     assert_eq!(bench.receive(&vxlan_from(PEERS[0], &remote_datagram())).ports(), [1]);
-    let other = vxlan_from(PEERS[1], &broadcast(71));
-    assert_eq!(bench.receive(&other).ports(), [0, 1, 2]);
+    let other_peer_flood = vxlan_from(PEERS[1], &broadcast(71));
+    assert_eq!(bench.receive(&other_peer_flood).ports(), [0, 1, 2]);
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn gso_packet_is_segmented_with_complete_checksums() {
     let mut ports = Vec::new();
     for (number, (_, outer, offload)) in outcome.out.iter().enumerate() {
         assert!(!offload.is_super());
-        let segment = inner(outer, LOCAL, PEERS[0]);
+        let segment = inner_frame_of(outer, LOCAL, PEERS[0]);
         assert_eq!(tcp_payload(&segment).len(), if number == 4 { 67 } else { 1_396 });
         ports.push(outer[34..36].to_vec());
     }
@@ -278,9 +278,9 @@ fn gso_packet_is_segmented_with_complete_checksums() {
 fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
     let mut bench = Bench::with(overlay_over_v4);
     // A row per outer ECN value, and a column per inner one. CE on a packet without ECN is a drop.
-    let results = [[0, 1, 2, 3], [0, 1, 1, 3], [0, 1, 2, 3], [0, 3, 3, 3]];
+    let ecn_table = [[0, 1, 2, 3], [0, 1, 1, 3], [0, 1, 2, 3], [0, 3, 3, 3]];
     for (outer, inner_ecn) in (0..4_u8).flat_map(|outer| (0..4_u8).map(move |ecn| (outer, ecn))) {
-        let ecn = results[usize::from(outer)][usize::from(inner_ecn)];
+        let ecn = ecn_table[usize::from(outer)][usize::from(inner_ecn)];
         let expected = ((outer, inner_ecn) != (3, 0)).then_some(ecn);
         let mut inner_frame = remote_datagram();
         set_class(&mut inner_frame, 0xb8 | inner_ecn);
@@ -314,9 +314,9 @@ pub(crate) fn set_class(frame: &mut [u8], class: u8) {
 fn flows_spread_over_source_ports_and_next_hops() {
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
-        let other = (MACS.0, MacAddr([2, 0, 0, 0, 2, 99]));
+        let second_hop_macs = (MACS.0, MacAddr([2, 0, 0, 0, 2, 99]));
         let (source, destination) = (ip(LOCAL), ip(PEERS[0]));
-        let ends = Ends { macs: other, source, destination, port: 4789 };
+        let ends = Ends { macs: second_hop_macs, source, destination, port: 4789 };
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.hops.push(Template::new(&ends).unwrap()));
     });
     let mut hop_counts = std::collections::HashMap::new();
@@ -403,7 +403,7 @@ fn capture_shows_inner_frames_at_the_peer_and_outer_ones_at_the_underlay() {
         (TUNNELS[0], Event::Received, remote_datagram()),
         (PortId(1), Event::Sent, remote_datagram()),
     ];
-    assert_eq!(records(&mut recording), expected);
+    assert_eq!(take_captured(&mut recording), expected);
     let mut frame = udp_between(0, 70);
     frame[30..34].copy_from_slice(&v4(70));
     frame[40..42].fill(0);
@@ -414,7 +414,7 @@ fn capture_shows_inner_frames_at_the_peer_and_outer_ones_at_the_underlay() {
         (TUNNELS[0], Event::Sent, frame),
         (UNDERLAY, Event::Sent, output),
     ];
-    assert_eq!(records(&mut recording), expected);
+    assert_eq!(take_captured(&mut recording), expected);
     assert!(bench.stop_capturing());
 }
 
@@ -428,7 +428,7 @@ fn inner_checksum_is_completed_even_if_the_underlay_has_offload() {
     for capabilities in
         [Capabilities { checksum: true, ..Capabilities::default() }, Capabilities::VNET]
     {
-        bench.replace(UNDERLAY, capabilities);
+        bench.replace_port(UNDERLAY, capabilities);
         let outcome = bench.send_with(1, &partial, offload);
         assert_eq!(outcome.ports(), [UNDERLAY.0]);
         let (_, outer, pending) = &outcome.out[0];

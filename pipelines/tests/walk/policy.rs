@@ -18,7 +18,7 @@ pub(crate) const ANY: Rule =
     Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
 pub(crate) const OUTBOUND_ONLY: Rule = Rule { direction: Some(Direction::Sent), ..ANY };
 
-fn host(address: impl Into<IpAddr>) -> Option<Ranges> {
+fn host_range(address: impl Into<IpAddr>) -> Option<Ranges> {
     let address = address.into();
     Some(Ranges::new([(address, if address.is_ipv4() { 32 } else { 128 })]))
 }
@@ -63,7 +63,7 @@ fn only_replies_of_allowed_flows_pass() {
 
 #[test]
 fn endpoint_rules_take_precedence_over_network_rules() {
-    let deny = Rule { allows: false, to: host(v4(1)), ..ANY };
+    let deny = Rule { allows: false, to: host_range(v4(1)), ..ANY };
     let mut bench = Bench::with(|tables| {
         for port in 0..3 {
             tables.ports.row_mut(port).policy = Some(Arc::default());
@@ -115,8 +115,8 @@ fn icmp_errors_about_allowed_flows_pass() {
     assert_eq!(bench.send(0, &gre_packet).ports(), [1]);
     assert_eq!(bench.send(1, &error(&gre_packet)).ports(), [0]);
     // Errors pass as long as the current rules allow the flow.
-    let datagrams = Rule { protocol: Some(UDP), ..OUTBOUND_ONLY };
-    bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&datagrams)));
+    let outbound_udp = Rule { protocol: Some(UDP), ..OUTBOUND_ONLY };
+    bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_udp)));
     assert_eq!(bench.send(1, &error(&request)).ports(), [0]);
     assert_eq!(bench.send(1, &error(&gre_packet)).dropped, ["denied"]);
 }
@@ -146,7 +146,7 @@ fn segment(to_server: bool, payload: &[u8]) -> Vec<u8> {
 #[test]
 fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
     let no_ssh = Rule { allows: false, protocol: Some(TCP), ports: Some(22..=22), ..ANY };
-    let outbound = Rule { protocol: Some(TCP), ports: Some(22..=22), ..OUTBOUND_ONLY };
+    let outbound_ssh = Rule { protocol: Some(TCP), ports: Some(22..=22), ..OUTBOUND_ONLY };
     for before in [vec![ANY], vec![]] {
         let mut bench = Bench::new();
         if !before.is_empty() {
@@ -161,12 +161,12 @@ fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
             assert_eq!(bench.send(0, &segment(true, b"hello")).dropped, ["denied"]);
         }
         // Replies pass again once the rules allow the request, even without an entry.
-        bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound)));
+        bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_ssh)));
         assert_eq!(bench.send(1, &segment(false, b"hello")).ports(), [0]);
         assert_eq!(bench.send(0, &segment(true, b"hello")).ports(), [1]);
     }
     // A SYN from the server's port is not taken for a reply.
-    let mut bench = Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound)));
+    let mut bench = Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_ssh)));
     assert_eq!(bench.send(1, &segment(false, b"")).dropped, ["denied"]);
 }
 
@@ -193,12 +193,12 @@ fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
 fn spoofed_reply_does_not_admit_a_later_syn() {
     let mut bench = vlan::bench_with(|tables| set_acl(tables, 4, &[OUTBOUND_ONLY]));
     let [attacker, victim] = [(ip_of(88, false), 40_000), (ip_of(4, false), 22)];
-    let mut reaches = |ends, payload: &[u8]| {
+    let mut is_delivered = |ends, payload: &[u8]| {
         let frame = packet([mac(88), mac(67)], ends, TCP, payload);
         bench.send(vlan::UPLINK, &vlan::tagged(&frame, 257)).ports().contains(&vlan::VM)
     };
-    assert!(reaches([victim, attacker], b"odd"));
-    assert!(!reaches([attacker, victim], b""));
+    assert!(is_delivered([victim, attacker], b"odd"));
+    assert!(!is_delivered([attacker, victim], b""));
 }
 
 /// Turns a packet into a first fragment with `bytes` bytes of payload. The rest stays in the frame as padding.
@@ -245,7 +245,7 @@ fn acl_applies_to_a_trunk_endpoint() {
 #[test]
 fn backend_with_an_acl_reaches_itself_through_its_vip() {
     for protocol in [TCP, UDP] {
-        let (to, ports) = (host(ip(VIPS[0])), Some(80..=80));
+        let (to, ports) = (host_range(ip(VIPS[0])), Some(80..=80));
         let outbound = Rule { protocol: Some(protocol), to, ports, ..OUTBOUND_ONLY };
         let mut bench = Bench::with(|tables| {
             set_services(tables, [service(VIPS[0], protocol, &[(0, 1)])]);
@@ -300,7 +300,7 @@ impl PacketKind {
 
 fn event() -> impl Strategy<Value = Event> {
     let port = || 0u8..3;
-    let peer = || prop::option::of(port().prop_map(|port| host(v4(port)).unwrap()));
+    let peer = || prop::option::of(port().prop_map(|port| host_range(v4(port)).unwrap()));
     let direction = prop_oneof![Just(Direction::Sent), Just(Direction::Received)];
     let ports = prop::option::of((1u16..3).prop_map(|port| port..=port));
     let kind =
@@ -311,10 +311,10 @@ fn event() -> impl Strategy<Value = Event> {
         Rule { allows, direction, protocol, from, to, ports }
     });
     let rules = (port(), prop::collection::vec(rule, 0..4));
-    let end = || (port(), 1u16..3);
+    let any_socket = || (port(), 1u16..3);
     prop_oneof![
         1 => rules.prop_map(|(port, rules)| Event::Rules(port, rules)),
-        8 => (end(), end(), kind()).prop_map(|(from, to, kind)| Event::Packet(from, to, kind)),
+        8 => (any_socket(), any_socket(), kind()).prop_map(|(from, to, kind)| Event::Packet(from, to, kind)),
     ]
 }
 

@@ -39,15 +39,15 @@ pub(crate) use crate::egress_nat::source_port;
 pub(crate) use crate::frames::*;
 pub(crate) use crate::offload::segment;
 pub(crate) use crate::overlay::{
-    LOCAL, LOCAL6, PEERS, PEERS6, VNI, change_tunnel, overlay, overlay_over_v4, set_class,
+    LOCAL, LOCAL6, PEERS, PEERS6, VNI, add_overlay, change_tunnel, overlay_over_v4, set_class,
     vxlan_from,
 };
 pub(crate) use crate::policy::{ANY, OUTBOUND_ONLY, set_acl};
 pub(crate) use crate::published::{
-    CLIENT, PUBLISHED, ROUTER, UNDERLAY_MAC, backend_reply, backend_socket, client_reply,
+    CLIENT, PUBLISHED_PORT, ROUTER, UNDERLAY_MAC, backend_reply, backend_socket, client_reply,
     icmp_error, publish, remote_host,
 };
-pub(crate) use crate::routing::{address, ip, route};
+pub(crate) use crate::routing::{add_routing, address, ip};
 pub(crate) use crate::service_fragments::fragment_packet;
 pub(crate) use crate::services::{VIPS, ip_of, packet, service, set_services};
 pub(crate) use crate::too_big;

@@ -9,26 +9,26 @@ use pipelines::tables::snat::DirectEgress;
 use crate::prelude::*;
 
 /// The drop reason that is tested here.
-pub(crate) const REASONS: [&str; 1] = ["no_backend"];
+pub(crate) const DROP_REASONS: [&str; 1] = ["no_backend"];
 
 pub(crate) const ROUTER: MacAddr = MacAddr([2, 0, 0, 0, 2, 1]);
 pub(crate) const UNDERLAY_MAC: MacAddr = MacAddr([2, 0, 0, 0, 2, 11]);
 pub(crate) const CLIENT: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7)), 50_000);
-pub(crate) const PUBLISHED: u16 = 8080;
-pub(crate) const TARGET: u16 = 80;
+pub(crate) const PUBLISHED_PORT: u16 = 8080;
+pub(crate) const BACKEND_PORT: u16 = 80;
 
 /// Makes the tables those of a host at `local` that publishes a service with these backends.
 pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backends: &[(u8, u16)]) {
-    overlay(tables, local, peers, false);
+    add_overlay(tables, local, peers, false);
     let backend = |&(endpoint, weight): &(u8, u16)| Backend {
-        socket: Socket { address: IpAddr::from(v4(endpoint)).into(), port: TARGET },
+        socket: Socket { address: IpAddr::from(v4(endpoint)).into(), port: BACKEND_PORT },
         station: mac(endpoint),
         weight,
     };
     let frontends = [TCP, UDP].map(|protocol| {
         let service = Service::new(backends.iter().map(backend).collect(), Settings::of(protocol));
         let is_v4 = !local.contains(':');
-        (Frontend { protocol, is_v4, slot: 0, port: PUBLISHED }, Arc::new(service))
+        (Frontend { protocol, is_v4, slot: 0, port: PUBLISHED_PORT }, Arc::new(service))
     });
     for endpoint in 0..3 {
         tables.add_neighbors(SECURED, mac(endpoint), &[v4(endpoint).into()]);
@@ -65,12 +65,12 @@ pub(crate) fn remote_host(backends: &[(u8, u16)]) -> Bench {
 }
 
 pub(crate) fn request(local: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let entry = (local.parse().unwrap(), PUBLISHED);
+    let entry = (local.parse().unwrap(), PUBLISHED_PORT);
     packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], protocol, payload)
 }
 
 pub(crate) fn backend_socket(endpoint: u8) -> (IpAddr, u16) {
-    (v4(endpoint).into(), TARGET)
+    (v4(endpoint).into(), BACKEND_PORT)
 }
 
 pub(crate) fn backend_request(endpoint: u8, protocol: u8, payload: &[u8]) -> Vec<u8> {
@@ -83,7 +83,7 @@ pub(crate) fn backend_reply(endpoint: u8, client: (IpAddr, u16), protocol: u8) -
 
 /// A backend's reply as it leaves the host at `LOCAL` for the client.
 pub(crate) fn client_reply(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
-    packet([UNDERLAY_MAC, ROUTER], [(ip(LOCAL), PUBLISHED), client], protocol, b"answer")
+    packet([UNDERLAY_MAC, ROUTER], [(ip(LOCAL), PUBLISHED_PORT), client], protocol, b"answer")
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn external_client_reaches_a_remote_backend_with_its_own_address() {
 #[test]
 fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
     let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
-    let (frontend, backend) = ((ip(LOCAL), PUBLISHED), backend_socket(70));
+    let (frontend, backend) = ((ip(LOCAL), PUBLISHED_PORT), backend_socket(70));
     let request = |flags| segment([ROUTER, UNDERLAY_MAC], [CLIENT, frontend], Some(flags), 0);
     let reply = |flags| segment([mac(70), GATEWAY], [backend, CLIENT], Some(flags), 0);
     for flags in [SYN, ACK] {
@@ -146,7 +146,7 @@ fn draining_backend_accepts_connections_that_another_host_selected() {
 #[test]
 fn relayed_connection_ends_when_its_backend_mac_changes() {
     let connection = |entry, dst_mac| {
-        conntrack_entry(UDP, [CLIENT, (ip(entry), PUBLISHED), backend_socket(70)], dst_mac)
+        conntrack_entry(UDP, [CLIENT, (ip(entry), PUBLISHED_PORT), backend_socket(70)], dst_mac)
     };
     remote_host(&[(70, 1)]).change(|tables| {
         assert!(tables.serves(&connection(LOCAL, mac(70))));
@@ -167,7 +167,7 @@ fn same_client_port_via_two_hosts_makes_two_connections() {
     let reply = |port| backend_reply(70, (CLIENT.0, port), TCP);
     let vxlan = remote.send(1, &reply(source_port(&relayed_request))).only(UNDERLAY.0);
     assert_eq!(entry.receive(&vxlan).ports(), [UNDERLAY.0]);
-    let frontend = (ip(PEERS[0]), PUBLISHED);
+    let frontend = (ip(PEERS[0]), PUBLISHED_PORT);
     let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], TCP, b"answer");
     assert_eq!(remote.send(1, &reply(source_port(&direct_request))).only(UNDERLAY.0), expected);
 }
@@ -175,7 +175,7 @@ fn same_client_port_via_two_hosts_makes_two_connections() {
 #[test]
 fn unpublished_ports_and_addresses_are_dropped() {
     let mut bench = entry_host(&[]);
-    let entry = (ip(LOCAL), PUBLISHED + 1);
+    let entry = (ip(LOCAL), PUBLISHED_PORT + 1);
     let frame = packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], TCP, b"");
     assert_eq!(bench.receive(&frame).dropped, ["not_tunneled"]);
     assert_eq!(bench.receive(&request("192.0.2.99", TCP, b"")).dropped, ["not_tunneled"]);
@@ -190,9 +190,9 @@ pub(crate) fn icmp_error(macs: [MacAddr; 2], ends: [IpAddr; 2], quoted: &[u8]) -
 
 /// The source and destination of the packet that an ICMP error quotes.
 pub(crate) fn quoted(error: &[u8]) -> [(IpAddr, u16); 2] {
-    let inner = Icmp::parse(error).body;
-    let port = |offset: usize| u16::from_be_bytes([inner[offset], inner[offset + 1]]);
-    let address = |offset: usize| IpAddr::from(*inner[offset..].first_chunk::<4>().unwrap());
+    let quote = Icmp::parse(error).body;
+    let port = |offset: usize| u16::from_be_bytes([quote[offset], quote[offset + 1]]);
+    let address = |offset: usize| IpAddr::from(*quote[offset..].first_chunk::<4>().unwrap());
     [(address(12), port(20)), (address(16), port(22))]
 }
 
@@ -201,7 +201,7 @@ fn icmp_errors_are_relayed_between_client_and_remote_backend() {
     let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
     let vxlan = entry.relay(&request(LOCAL, UDP, b"?"));
     let rx_frame = remote.receive(&vxlan).only(1);
-    let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED));
+    let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED_PORT));
     // A router on the way to the client reports an error about the reply.
     let router_error = |client| {
         icmp_error(
@@ -234,7 +234,7 @@ fn icmp_error_reaches_a_backend_on_the_entry_host() {
 fn fragments_reach_a_remote_backend_and_return() {
     let payload = counting(4_001);
     let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
-    let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED));
+    let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED_PORT));
     let datagram = backend_request(70, UDP, &payload);
     let fragments = fragment_packet(&request(LOCAL, UDP, &payload), 7);
     for (fragment, expected) in fragments.iter().zip(fragment_packet(&datagram, 7)) {
@@ -253,7 +253,7 @@ fn replies_use_the_clients_latest_next_hop() {
     let mut bench = entry_host(&[(1, 1)]);
     bench.receive(&request(LOCAL, UDP, b"")).only(1);
     let new_router = MacAddr([2, 0, 0, 0, 2, 2]);
-    let entry = (ip(LOCAL), PUBLISHED);
+    let entry = (ip(LOCAL), PUBLISHED_PORT);
     let datagram = packet([new_router, UNDERLAY_MAC], [CLIENT, entry], UDP, b"again");
     bench.receive(&datagram).only(1);
     assert_eq!(bench.send(1, &backend_reply(1, CLIENT, UDP)).only(UNDERLAY.0)[..6], new_router.0);

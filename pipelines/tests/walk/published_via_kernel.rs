@@ -28,11 +28,11 @@ fn bench(backend: u8) -> Bench {
 
 /// A client's request after the kernel's DNAT.
 fn request(protocol: u8, payload: &[u8]) -> Vec<u8> {
-    packet([mac(HOST), GATEWAY], [CLIENT, (target(0), PUBLISHED)], protocol, payload)
+    packet([mac(HOST), GATEWAY], [CLIENT, (target(0), PUBLISHED_PORT)], protocol, payload)
 }
 
 fn reply(protocol: u8, payload: &[u8]) -> Vec<u8> {
-    packet([GATEWAY, mac(HOST)], [(target(0), PUBLISHED), CLIENT], protocol, payload)
+    packet([GATEWAY, mac(HOST)], [(target(0), PUBLISHED_PORT), CLIENT], protocol, payload)
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
 #[test]
 fn packet_quoted_in_an_icmp_error_is_translated() {
     let backend = backend_socket(1);
-    let entry_socket = (target(0), PUBLISHED);
+    let entry_socket = (target(0), PUBLISHED_PORT);
     let mut bench = bench(1);
     let rx_frame = bench.send(HOST.into(), &request(UDP, b"?")).only(1);
     // The backend rejects the request.
@@ -107,12 +107,12 @@ fn icmp_error_from_the_host_reaches_the_endpoint() {
 #[test]
 fn only_dnat_targets_of_published_ports_reach_backends() {
     let syn_to = |address, port| packet([mac(HOST), GATEWAY], [CLIENT, (address, port)], TCP, b"");
-    for frame in [syn_to(target(0), 81), syn_to(target(67), PUBLISHED)] {
+    for frame in [syn_to(target(0), 81), syn_to(target(67), PUBLISHED_PORT)] {
         let outcome = bench(1).send(HOST.into(), &frame);
         assert_eq!((outcome.ports(), outcome.punted), (vec![], 0));
     }
     // Replies to heddle's own SNAT come to this address, at any port.
-    let outcome = bench(1).send(HOST.into(), &syn_to(ip(SNAT_ADDRESSES[0]), PUBLISHED));
+    let outcome = bench(1).send(HOST.into(), &syn_to(ip(SNAT_ADDRESSES[0]), PUBLISHED_PORT));
     assert_eq!((outcome.ports(), outcome.punted), (vec![], 1));
 }
 

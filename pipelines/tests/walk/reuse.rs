@@ -6,7 +6,7 @@ use crate::prelude::*;
 
 const SECOND_LEARNING: SegmentId = SegmentId(4);
 /// The ports that move between the two networks.
-const PORTS: std::ops::RangeInclusive<u16> = 3..=5;
+const MOVING_PORTS: std::ops::RangeInclusive<u16> = 3..=5;
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -19,8 +19,8 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let segment = prop_oneof![Just(LEARNING), Just(SECOND_LEARNING)];
     prop_oneof![
-        3 => (PORTS, 0u8..4, 0u8..4).prop_map(|(port, from, to)| Step::Send { port, from, to }),
-        1 => (PORTS, segment).prop_map(|(port, segment)| Step::Reuse { port, segment }),
+        3 => (MOVING_PORTS, 0u8..4, 0u8..4).prop_map(|(port, from, to)| Step::Send { port, from, to }),
+        1 => (MOVING_PORTS, segment).prop_map(|(port, segment)| Step::Reuse { port, segment }),
     ]
 }
 
@@ -28,7 +28,7 @@ fn host_mac(number: u8) -> MacAddr {
     MacAddr([2, 0, 0, 0, 67, number])
 }
 
-fn move_to(tables: &mut Tables, port: u16, segment: SegmentId) {
+fn move_port(tables: &mut Tables, port: u16, segment: SegmentId) {
     let port = PortId(port);
     for network in [LEARNING, SECOND_LEARNING] {
         let members = Arc::make_mut(&mut tables.segment_mut(network).members);
@@ -42,13 +42,13 @@ fn move_to(tables: &mut Tables, port: u16, segment: SegmentId) {
 }
 
 /// Checks that no frame leaves by a port that has left the frame's network.
-fn check(steps: &[Step]) -> Result<(), TestCaseError> {
+fn check_no_leak(steps: &[Step]) -> Result<(), TestCaseError> {
     let mut bench = Bench::with(|tables| tables.segment_mut(SECOND_LEARNING).ageing = 10);
     let mut segments = [LEARNING; 3];
     for step in steps {
         match *step {
             Step::Reuse { port, segment } => {
-                bench.change(|tables| move_to(tables, port, segment));
+                bench.change(|tables| move_port(tables, port, segment));
                 segments[usize::from(port - 3)] = segment;
             }
             Step::Send { port, from, to } => {
@@ -68,6 +68,6 @@ proptest! {
     fn reused_port_number_gets_no_frame_of_its_old_network(
         steps in prop::collection::vec(step(), 1..67)
     ) {
-        check(&steps)?;
+        check_no_leak(&steps)?;
     }
 }

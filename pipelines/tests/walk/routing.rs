@@ -8,8 +8,8 @@ use crate::prelude::*;
 /// The gateway's addresses in the second subnets.
 const OTHER_GATEWAYS: [&str; 2] = ["10.0.10.1", "fd00:10::1"];
 /// Unassigned addresses in the second subnets.
-const UNASSIGNED: [&str; 2] = ["10.0.10.99", "fd00:10::99"];
-const EXTERNAL: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
+const UNASSIGNED_IPS: [&str; 2] = ["10.0.10.99", "fd00:10::99"];
+const EXTERNAL_IPS: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 
 pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -25,7 +25,7 @@ pub(crate) fn address(port: u8, is_v6: bool) -> IpAddr {
 }
 
 /// Gives the network two subnets of each IP version, and routing between them.
-pub(crate) fn route(tables: &mut Tables) {
+pub(crate) fn add_routing(tables: &mut Tables) {
     for port in 0..3 {
         let addresses = [address(port, false), address(port, true)];
         tables.set_identity(port, mac(port), &addresses);
@@ -71,7 +71,7 @@ fn icmp_error_of(reply: &[u8], original: &[u8]) -> (IpAddr, (u8, u8)) {
 
 #[test]
 fn gateway_routes_between_subnets() {
-    let mut bench = Bench::with(route);
+    let mut bench = Bench::with(add_routing);
     for is_v6 in [false, true] {
         let frame = datagram(address(2, is_v6));
         let routed_frame = bench.send(0, &frame).only(2);
@@ -91,7 +91,7 @@ fn gateway_routes_between_subnets() {
 
 #[test]
 fn unroutable_packets_get_icmp_errors() {
-    let mut bench = Bench::with(route);
+    let mut bench = Bench::with(add_routing);
     for (is_v6, version) in [(false, 0), (true, 1)] {
         let gateway_address = if is_v6 { ip("fd00:9::1") } else { V4_GATEWAY.into() };
         let mut error_for = |frame: &[u8]| icmp_error_of(&bench.send(0, frame).only(0), frame);
@@ -105,23 +105,23 @@ fn unroutable_packets_get_icmp_errors() {
             assert_eq!(error_for(&frame), (gateway_address, (time_exceeded, 0)));
         }
         let code = if is_v6 { 3 } else { 1 };
-        for (to, code) in [(UNASSIGNED[version], code), (EXTERNAL[version], 0)] {
+        for (to, code) in [(UNASSIGNED_IPS[version], code), (EXTERNAL_IPS[version], 0)] {
             assert_eq!(error_for(&datagram(ip(to))), (gateway_address, (unreachable, code)));
         }
         // The error comes from the gateway's address in the sender's subnet.
-        let ends = [(address(2, is_v6), 67), (ip(EXTERNAL[version]), 257)];
+        let ends = [(address(2, is_v6), 67), (ip(EXTERNAL_IPS[version]), 257)];
         let frame = packet([mac(2), GATEWAY], ends, UDP, b"out");
         let (from, _) = icmp_error_of(&bench.send(2, &frame).only(2), &frame);
         assert_eq!(from, ip(OTHER_GATEWAYS[version]));
     }
-    let trace = bench.trace(0, &datagram(ip(EXTERNAL[0])));
+    let trace = bench.trace(0, &datagram(ip(EXTERNAL_IPS[0])));
     assert!(trace.contains(&TraceEvent::Returned(IcmpCause::NoRoute)), "{trace:?}");
 }
 
 #[test]
 fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
     let mut bench = Bench::with(|tables| {
-        route(tables);
+        add_routing(tables);
         tables.set_mtu(2, 1_400);
     });
     let ends = [(address(0, false), 67), (address(2, false), 257)];
@@ -135,7 +135,7 @@ fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
 
 #[test]
 fn link_local_multicast_and_tagged_packets_are_not_routed() {
-    let mut bench = Bench::with(route);
+    let mut bench = Bench::with(add_routing);
     let ipv4 = ["255.255.255.255", "224.0.0.67", "127.0.0.1", "0.0.0.0"];
     for to in ipv4.into_iter().chain(["ff02::67", "fe80::67", "::1", "::"]) {
         bench.send(0, &datagram(ip(to))).assert_dropped("no_route");
@@ -151,7 +151,7 @@ fn service_replies_to_a_client_in_another_subnet() {
     let mut bench = Bench::with(|tables| {
         set_services(tables, [service(VIP, TCP, &[(1, 1)])]);
         let gateway = tables.segment(SECURED).unwrap().gateway.clone().unwrap();
-        route(tables);
+        add_routing(tables);
         tables.segment_mut(SECURED).gateway = Some(gateway);
     });
     let client = (address(2, false), 40_067);

@@ -21,22 +21,22 @@ fn send_request(bench: &mut Bench, vip: &str, protocol: u8) -> (Vec<u8>, Vec<u8>
 }
 
 /// Quote lengths: the whole packet, or the minimum of RFC 792, which omits TCP's checksum.
-const LENGTHS: [usize; 2] = [500, 8];
+const QUOTE_LENS: [usize; 2] = [500, 8];
 
 #[test]
 fn backend_error_quotes_the_clients_original_packet() {
     for (vip, protocol) in VIP_PROTOCOLS {
-        for length in LENGTHS {
+        for length in QUOTE_LENS {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
             let (tx_request, rx_request, backend) = send_request(&mut bench, vip, protocol);
-            let quoted = length + if is_v6 { 40 } else { 20 };
+            let quote_len = length + if is_v6 { 40 } else { 20 };
             let ends = [ip_of(backend, is_v6), ip_of(0, is_v6)];
-            let rejection = error([mac(backend), mac(0)], ends, &rx_request, quoted);
+            let rejection = error([mac(backend), mac(0)], ends, &rx_request, quote_len);
             let rx_frame = bench.send(backend.into(), &rejection).only(0);
             let ends = [vip.parse().unwrap(), ip_of(0, is_v6)];
             assert_eq!(
                 rx_frame,
-                error([GATEWAY, mac(0)], ends, &tx_request, quoted),
+                error([GATEWAY, mac(0)], ends, &tx_request, quote_len),
                 "{vip} {protocol}"
             );
         }
@@ -56,17 +56,17 @@ fn icmp_error_from_a_host_other_than_the_backend_keeps_its_source_address() {
 #[test]
 fn client_error_quotes_the_backends_original_reply() {
     for (vip, protocol) in VIP_PROTOCOLS {
-        for length in LENGTHS {
+        for length in QUOTE_LENS {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
             let (_, _, backend) = send_request(&mut bench, vip, protocol);
             let ends = [(ip_of(backend, is_v6), 8080), (ip_of(0, is_v6), 1_000)];
             let reply = packet([mac(backend), mac(0)], ends, protocol, b"answer");
             let rx_frame = bench.send(backend.into(), &reply).only(0);
-            let quoted = length + if is_v6 { 40 } else { 20 };
+            let quote_len = length + if is_v6 { 40 } else { 20 };
             let ends = [ip_of(0, is_v6), vip.parse().unwrap()];
-            let rejection = bench.send(0, &error([mac(0), GATEWAY], ends, &rx_frame, quoted));
+            let rejection = bench.send(0, &error([mac(0), GATEWAY], ends, &rx_frame, quote_len));
             let ends = [ip_of(0, is_v6), ip_of(backend, is_v6)];
-            let expected = error([mac(0), mac(backend)], ends, &reply, quoted);
+            let expected = error([mac(0), mac(backend)], ends, &reply, quote_len);
             assert_eq!(rejection.only(backend.into()), expected, "{vip} {protocol}");
         }
     }

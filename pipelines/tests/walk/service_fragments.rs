@@ -4,7 +4,7 @@ use crate::prelude::*;
 use crate::services::{bench, request};
 
 /// The drop reasons that are tested here.
-pub(crate) const REASONS: [&str; 2] = ["early_fragment", "overlapping_fragment"];
+pub(crate) const DROP_REASONS: [&str; 2] = ["early_fragment", "overlapping_fragment"];
 
 /// The payload length of each fragment but the last.
 const FRAGMENT_LEN: usize = 1_400;
@@ -21,9 +21,9 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
         if is_v6 {
             let length = u16::try_from(8 + fragment.len()).unwrap();
             frame[18..20].copy_from_slice(&length.to_be_bytes());
-            let next = std::mem::replace(&mut frame[20], protocol::FRAGMENT);
+            let next_header = std::mem::replace(&mut frame[20], protocol::FRAGMENT);
             let [high, low] = (offset | u16::from(index < last_index)).to_be_bytes();
-            frame.extend([next, 0, high, low, 0, 0, 0, identification]);
+            frame.extend([next_header, 0, high, low, 0, 0, 0, identification]);
         } else {
             let length = u16::try_from(20 + fragment.len()).unwrap();
             frame[16..18].copy_from_slice(&length.to_be_bytes());
@@ -38,7 +38,7 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
     fragments.collect()
 }
 
-pub(crate) fn at_port(port: u8, frames: Vec<Vec<u8>>) -> Vec<(u16, Vec<u8>)> {
+pub(crate) fn with_port(port: u8, frames: Vec<Vec<u8>>) -> Vec<(u16, Vec<u8>)> {
     frames.into_iter().map(|frame| (port.into(), frame)).collect()
 }
 
@@ -59,16 +59,16 @@ fn all_fragments_reach_the_same_backend_as_the_first_fragment() {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
             let mut fragments = fragment_packet(&request(1_000, vip, UDP, &payload), 7);
             fragments.swap(0, first);
-            let outcome = bench.send_all(&at_port(0, fragments));
+            let outcome = bench.send_all(&with_port(0, fragments));
             let server = u8::try_from(outcome.out[0].0).unwrap();
             let (client, backend) = ((ip_of(0, is_v6), 1_000), (ip_of(server, is_v6), 8080));
             let datagram = |macs, ends, id| fragment_packet(&packet(macs, ends, UDP, &payload), id);
             let expected = datagram([mac(0), mac(server)], [client, backend], 7);
-            assert_same_frames(outcome, at_port(server, expected));
+            assert_same_frames(outcome, with_port(server, expected));
 
-            let reply = at_port(server, datagram([mac(server), mac(0)], [backend, client], 9));
+            let reply = with_port(server, datagram([mac(server), mac(0)], [backend, client], 9));
             let expected = datagram([GATEWAY, mac(0)], [(vip.parse().unwrap(), 80), client], 9);
-            assert_eq!(bench.send_all(&reply).frames(), at_port(0, expected));
+            assert_eq!(bench.send_all(&reply).frames(), with_port(0, expected));
         }
     }
 }
@@ -100,15 +100,15 @@ fn fragments_for_a_vip_port_without_a_service_are_punted_to_the_gateway() {
 #[test]
 fn out_of_order_fragments_wait_for_the_first_fragment_in_both_directions() {
     let (mut bench, pause) = (bench(), Duration::from_millis(300));
-    let reversed =
+    let reversed_fragments =
         |datagram: &[u8]| -> Vec<_> { fragment_packet(datagram, 7).into_iter().rev().collect() };
     let datagram = request(1_000, VIPS[0], UDP, &[7; 4_001]);
-    let outcome = bench.send_spaced(0, &reversed(&datagram), pause);
+    let outcome = bench.send_spaced(0, &reversed_fragments(&datagram), pause);
     assert_eq!((outcome.out.len(), &outcome.dropped), (3, &vec![]));
     let server = u8::try_from(outcome.out[0].0).unwrap();
     let ends = [(ip_of(server, false), 8080), (ip_of(0, false), 1_000)];
     let reply = packet([mac(server), mac(0)], ends, UDP, &[7; 4_001]);
-    let outcome = bench.send_spaced(server.into(), &reversed(&reply), pause);
+    let outcome = bench.send_spaced(server.into(), &reversed_fragments(&reply), pause);
     let sources: Vec<_> = outcome.out.iter().map(|(_, frame, _)| &frame[26..30]).collect();
     assert_eq!(sources, [[10, 0, 9, 200]; 3]);
 }
@@ -117,12 +117,12 @@ fn out_of_order_fragments_wait_for_the_first_fragment_in_both_directions() {
 fn one_port_cannot_fill_the_queue_for_early_fragments() {
     let mut bench = bench();
     let datagram = request(1_000, VIPS[0], UDP, &[7; 4_001]);
-    let orphans =
+    let orphan_fragments =
         (0..200).map(|identification| (0, fragment_packet(&datagram, identification).remove(1)));
     let ends = [(ip_of(1, false), 1_000), (ip(VIPS[0]), 80)];
     let fragments = fragment_packet(&packet([mac(1), GATEWAY], ends, UDP, &[7; 4_001]), 7);
     let frames: Vec<_> =
-        orphans.chain(fragments.into_iter().rev().map(|fragment| (1, fragment))).collect();
+        orphan_fragments.chain(fragments.into_iter().rev().map(|fragment| (1, fragment))).collect();
     let outcome = bench.send_all(&frames);
     assert_eq!((outcome.out.len(), outcome.dropped), (3, vec!["early_fragment"]));
 }

@@ -6,13 +6,13 @@ use crate::published::{entry_host, request};
 const CLIENT6: &str = "2001:db8:7::7";
 
 /// For each IP version: the entry host, its peers and a client.
-fn families() -> [(&'static str, [&'static str; 2], IpAddr); 2] {
+fn ip_versions() -> [(&'static str, [&'static str; 2], IpAddr); 2] {
     [(LOCAL, PEERS, CLIENT.0), (LOCAL6, PEERS6, CLIENT6.parse().unwrap())]
 }
 
-fn reset(entry: &str, client: IpAddr, sequence: u32, acknowledged: Option<u32>) -> Vec<u8> {
+fn expected_rst(entry: &str, client: IpAddr, sequence: u32, acknowledged: Option<u32>) -> Vec<u8> {
     let ip = ip_headers([UNDERLAY_MAC, ROUTER], [entry.parse().unwrap(), client]);
-    let tcp = ip.tcp(PUBLISHED, CLIENT.1, sequence, 0).rst();
+    let tcp = ip.tcp(PUBLISHED_PORT, CLIENT.1, sequence, 0).rst();
     let tcp = if let Some(number) = acknowledged { tcp.ack(number) } else { tcp };
     build(|frame| tcp.write(frame, &[]))
 }
@@ -27,16 +27,16 @@ fn assert_port_unreachable(frame: &[u8], entry: &str, client: IpAddr, original: 
 
 #[test]
 fn published_port_without_a_backend_rejects_clients() {
-    for (local, peers, client) in families() {
+    for (local, peers, client) in ip_versions() {
         let mut bench = Bench::with(|tables| publish(tables, local, peers, &[]));
-        let ends = [(client, CLIENT.1), (local.parse().unwrap(), PUBLISHED)];
+        let ends = [(client, CLIENT.1), (local.parse().unwrap(), PUBLISHED_PORT)];
         let client_packet =
             |protocol, payload: &[u8]| packet([ROUTER, UNDERLAY_MAC], ends, protocol, payload);
         // A SYN counts as one byte. The RST for an ACK takes its acknowledgment number as sequence number.
         let outcome = bench.receive(&client_packet(TCP, b""));
-        assert_eq!(outcome.only(UNDERLAY.0), reset(local, client, 0, Some(2)));
+        assert_eq!(outcome.only(UNDERLAY.0), expected_rst(local, client, 0, Some(2)));
         let outcome = bench.receive(&client_packet(TCP, b"odd"));
-        assert_eq!(outcome.only(UNDERLAY.0), reset(local, client, 7, None));
+        assert_eq!(outcome.only(UNDERLAY.0), expected_rst(local, client, 7, None));
         let probe = client_packet(UDP, b"odd");
         assert_port_unreachable(&bench.relay(&probe), local, client, &probe);
         let trace = bench.trace(UNDERLAY.0, &client_packet(TCP, b""));
@@ -49,20 +49,20 @@ fn rst_acknowledges_the_segment_without_ethernet_padding() {
     let mut bench = entry_host(&[]);
     let ip = ip_headers([ROUTER, UNDERLAY_MAC], [CLIENT.0, LOCAL.parse().unwrap()]);
     let options = [etherparse::TcpOptionElement::MaximumSegmentSize(1_400)];
-    let tcp = ip.tcp(CLIENT.1, PUBLISHED, u32::MAX, 2).syn().fin().options(&options).unwrap();
+    let tcp = ip.tcp(CLIENT.1, PUBLISHED_PORT, u32::MAX, 2).syn().fin().options(&options).unwrap();
     let mut frame = build(|frame| tcp.write(frame, b"odd"));
     frame.resize(67, 0xff);
-    assert_eq!(bench.receive(&frame).only(UNDERLAY.0), reset(LOCAL, CLIENT.0, 0, Some(4)));
+    assert_eq!(bench.receive(&frame).only(UNDERLAY.0), expected_rst(LOCAL, CLIENT.0, 0, Some(4)));
 }
 
 #[test]
 fn rst_gets_no_rst_and_rejects_are_rate_limited() {
     let mut bench = entry_host(&[]);
     for acknowledged in [None, Some(1)] {
-        let mut rst = reset(LOCAL, CLIENT.0, 7, acknowledged);
+        let mut rst = expected_rst(LOCAL, CLIENT.0, 7, acknowledged);
         let (from, to) = (rst[26..30].to_vec(), rst[30..34].to_vec());
         rst[26..34].copy_from_slice(&[to, from].concat());
-        rst[34..38].copy_from_slice(&[CLIENT.1, PUBLISHED].map(u16::to_be_bytes).concat());
+        rst[34..38].copy_from_slice(&[CLIENT.1, PUBLISHED_PORT].map(u16::to_be_bytes).concat());
         assert_eq!(bench.receive(&rst).dropped, ["no_backend"]);
     }
     let probe = request(LOCAL, TCP, b"");
@@ -83,7 +83,7 @@ fn rejection_by_the_backend_host_returns_through_the_entry_host() {
         let vxlan = remote.relay(&entry.relay(&probe));
         let rejection = entry.relay(&vxlan);
         if protocol == TCP {
-            assert_eq!(rejection, reset(LOCAL, CLIENT.0, 7, None));
+            assert_eq!(rejection, expected_rst(LOCAL, CLIENT.0, 7, None));
         } else {
             assert_port_unreachable(&rejection, LOCAL, CLIENT.0, &probe);
         }
@@ -94,5 +94,5 @@ fn rejection_by_the_backend_host_returns_through_the_entry_host() {
 #[test]
 fn backend_without_a_known_port_counts_as_absent() {
     let rejection = entry_host(&[(99, 1)]).relay(&request(LOCAL, TCP, b""));
-    assert_eq!(rejection, reset(LOCAL, CLIENT.0, 0, Some(2)));
+    assert_eq!(rejection, expected_rst(LOCAL, CLIENT.0, 0, Some(2)));
 }

@@ -123,7 +123,7 @@ fn partial_checksums_stay_valid_after_dnat() {
         if offload.checksum == Checksum::Partial {
             assert_eq!(out, with_partial_checksum(out.clone(), csum_offset).0);
         } else {
-            verified(&out);
+            parse_checked(&out);
         }
     }
 }
@@ -336,10 +336,10 @@ fn too_big_error_quotes_the_packet_before_dnat() {
     bench.change(|tables| [1, 2].into_iter().for_each(|port| tables.set_mtu(port, 1_280)));
     for vip in [VIPS[0], VIPS[1]] {
         let frame = request(1_000, vip, TCP, &[7; 1_300]);
-        let report = bench.send(0, &frame).only(0);
-        let quoted = if vip.contains(':') { 14 + 48 } else { 14 + 28 };
-        let quoted = &report[quoted..];
-        assert!(quoted == &frame[14..14 + quoted.len()], "{vip}");
+        let too_big_error = bench.send(0, &frame).only(0);
+        let quote_offset = if vip.contains(':') { 14 + 48 } else { 14 + 28 };
+        let quote = &too_big_error[quote_offset..];
+        assert!(quote == &frame[14..14 + quote.len()], "{vip}");
     }
 }
 
@@ -384,7 +384,7 @@ fn both_ends_of_an_expired_connection_get_a_reset() {
     for (port, segment) in [(server, reply), (0, request(1_000, VIPS[0], TCP, b"more"))] {
         let reset = bench.send(port, &segment).only(port);
         assert_eq!((reset[47], &reset[38..42]), (RST, &[0, 0, 0, 7][..]));
-        verified(&reset);
+        parse_checked(&reset);
         assert_eq!((reset[23], &reset[26..30]), (TCP, &segment[30..34]));
     }
     // The ports are free for a new connection.

@@ -38,7 +38,7 @@ struct Request {
     is_tcp: bool,
     source: u16,
     /// The server's port for a direct connection; `None` to connect through the VIP.
-    destination: Option<u16>,
+    server_port: Option<u16>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -60,7 +60,7 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     for (number, step) in samples(steps()).take(STEPS).enumerate() {
         let batch = batch(&step, &server_flows);
         let [reference, results @ ..] = benches.each_mut().map(|bench| {
-            change(bench, &step);
+            apply_change(bench, &step);
             let outcome = batch.as_ref().map(|(port, frames)| bench.send_batch(*port, frames));
             let mut conntrack = connections(bench);
             // A batch passes the sender's ACL before the receiver's, and a traced packet passes both at once. That
@@ -89,16 +89,16 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
 #[test]
 fn only_the_packets_of_a_service_leave_the_fast_path() {
     let mut bench = bench();
-    change(&mut bench, &Step::Serve(8080, true));
-    let request = |destination| {
-        let request = Request { is_v6: false, is_tcp: true, source: 40_000, destination };
+    apply_change(&mut bench, &Step::Serve(8080, true));
+    let request = |server_port| {
+        let request = Request { is_v6: false, is_tcp: true, source: 40_000, server_port };
         (request, Packet::Whole(ACK))
     };
     let mut count_fast = |requests: Vec<_>| {
         let (port, frames) = batch(&Step::Requests(requests), &[]).unwrap();
-        let before = bench.switch().fast_path_packets();
+        let old_count = bench.switch().fast_path_packets();
         assert_eq!(bench.send_batch(port, &frames).ports(), vec![1; frames.len()]);
-        bench.switch().fast_path_packets() - before
+        bench.switch().fast_path_packets() - old_count
     };
     let [plain, direct, balanced] = [Some(443), Some(8080), None].map(request);
     assert_eq!(count_fast(vec![plain; 37]), 3 * 37);
@@ -109,7 +109,7 @@ fn only_the_packets_of_a_service_leave_the_fast_path() {
 
 fn bench() -> Bench {
     let mut bench = Bench::with(|tables| {
-        route(tables);
+        add_routing(tables);
         let row = tables.ports.row_mut(HOST_PORT.into());
         (row.identity, row.bars) = (None, Bars::HOST_PORT);
         tables.add_mac(SECURED, GATEWAY, PortId(HOST_PORT.into()));
@@ -139,12 +139,12 @@ pub(crate) fn add_installer(bench: &mut Bench, is_open: bool) {
     *bench.switch().installer() = Some(Box::new(installer));
 }
 
-fn change(bench: &mut Bench, step: &Step) {
+fn apply_change(bench: &mut Bench, step: &Step) {
     let now = bench.now().tick();
     match *step {
         Step::Requests(_) | Step::Translated(..) | Step::Replies(_) => {}
         Step::Serve(port, has_ended) => {
-            bench.change(|tables| serve(tables, port));
+            bench.change(|tables| set_backend_port(tables, port));
             let tables = bench.tables();
             let connections = &bench.switch().state().connections;
             connections.abort(now, |entry| !has_ended || tables.serves(entry));
@@ -170,7 +170,7 @@ fn change(bench: &mut Bench, step: &Step) {
 }
 
 /// Services whose backend is at this port of the server.
-fn serve(tables: &mut Tables, port: u16) {
+fn set_backend_port(tables: &mut Tables, port: u16) {
     let listeners = VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| (vip, protocol)));
     let services = listeners.map(|(vip, protocol)| {
         let (listener, default) = service(vip, protocol, &[(1, 1)]);
@@ -201,10 +201,10 @@ impl ServerFlow {
 type Batch = (u8, Vec<(Vec<u8>, Offload)>);
 
 fn batch(step: &Step, server_flows: &[ServerFlow]) -> Option<Batch> {
-    let request = |sender, (Request { is_v6, is_tcp, source, destination }, packet)| {
+    let request = |sender, (Request { is_v6, is_tcp, source, server_port }, packet)| {
         let vip = (ip(VIPS[usize::from(is_v6)]), 80);
         let (dst_mac, to) =
-            destination.map_or((GATEWAY, vip), |port| (mac(1), (ip_of(1, is_v6), port)));
+            server_port.map_or((GATEWAY, vip), |port| (mac(1), (ip_of(1, is_v6), port)));
         frames([sender, dst_mac], [(ip_of(0, is_v6), source), to], is_tcp, packet)
     };
     let reply = |&(age, packet): &(usize, Packet)| {
@@ -238,7 +238,7 @@ fn steps() -> impl Strategy<Value = Step> {
     let request = || {
         let destination = prop::option::weighted(0.7, prop::sample::select(&SERVER_PORTS[..]));
         (any::<[bool; 2]>(), 40_000..40_002_u16, destination).prop_map(
-            |([is_v6, is_tcp], source, destination)| Request { is_v6, is_tcp, source, destination },
+            |([is_v6, is_tcp], source, server_port)| Request { is_v6, is_tcp, source, server_port },
         )
     };
     let packet = || {

@@ -139,15 +139,16 @@ fn frame_whose_checksum_offset_points_into_a_vlan_tag_is_dropped() {
 
 /// Arbitrary tagged frames from host 70 to an unknown destination.
 fn any_frame() -> impl Strategy<Value = Vec<u8>> {
-    let plain = prop::collection::vec(any::<u8>(), 1..1_500)
+    let raw_frames = prop::collection::vec(any::<u8>(), 1..1_500)
         .prop_map(|payload| [&mac(71).0[..], &mac(70).0, &[0x88, 0xb5], &payload].concat());
     let ip = (0usize..1_472).prop_map(|len| udp(mac(70), mac(71), v4(3), len));
-    let frame = prop_oneof![plain, ip];
-    let inner = prop::collection::vec((prop::bool::ANY, any::<u16>()), 0..3);
-    (frame, inner).prop_map(|(frame, inner)| {
-        let kind = |service| if service { 0x88a8 } else { 0x8100 };
-        let inner: Vec<_> = inner.into_iter().map(|(s, control)| (kind(s), control)).collect();
-        tags(&frame, &inner)
+    let frame = prop_oneof![raw_frames, ip];
+    let inner_tags = prop::collection::vec((prop::bool::ANY, any::<u16>()), 0..3);
+    (frame, inner_tags).prop_map(|(frame, inner)| {
+        let tag_type = |service| if service { 0x88a8 } else { 0x8100 };
+        let inner_tags: Vec<_> =
+            inner.into_iter().map(|(s, control)| (tag_type(s), control)).collect();
+        tags(&frame, &inner_tags)
     })
 }
 
@@ -174,9 +175,9 @@ proptest! {
 
     #[test]
     fn frame_crosses_trunks_with_only_its_vlan_changed(frame in any_frame(), priority_bits in 0u16..16, service: bool) {
-        let kind = if service { 0x88a8 } else { 0x8100 };
-        let outcome = bench().send(VM, &tags(&frame, &[(kind, priority_bits << 12 | 100)]));
+        let tag_type = if service { 0x88a8 } else { 0x8100 };
+        let outcome = bench().send(VM, &tags(&frame, &[(tag_type, priority_bits << 12 | 100)]));
         let uplink_copy = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
-        prop_assert_eq!(&uplink_copy.1, &tags(&frame, &[(kind, priority_bits << 12 | 257)]));
+        prop_assert_eq!(&uplink_copy.1, &tags(&frame, &[(tag_type, priority_bits << 12 | 257)]));
     }
 }

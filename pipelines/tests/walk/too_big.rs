@@ -19,17 +19,18 @@ pub(crate) fn reported_mtu(error: &[u8], original: &[u8]) -> u16 {
         Icmp::parse(error);
     assert_eq!(quoted, &original[l3..l3 + quoted.len()]);
     if from.is_ipv4() {
-        let [sender, destination] = [12, 16].map(|at| IpAddr::from(bytes::<4>(original, l3 + at)));
+        let [sender, destination] =
+            [12, 16].map(|at| IpAddr::from(bytes_at::<4>(original, l3 + at)));
         assert_eq!((kind, to, hop_limit), ((3, 4), sender, 64));
         assert!([V4_GATEWAY.into(), destination].contains(&from));
         assert!(quoted.len() >= usize::from(original[l3] & 0xf) * 4 + 8);
     } else {
-        assert_eq!((kind, to), ((2, 0), bytes::<16>(original, l3 + 8).into()));
+        assert_eq!((kind, to), ((2, 0), bytes_at::<16>(original, l3 + 8).into()));
     }
     u16::try_from(word).unwrap()
 }
 
-fn bytes<const N: usize>(frame: &[u8], offset: usize) -> [u8; N] {
+fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> [u8; N] {
     frame[offset..offset + N].try_into().unwrap()
 }
 
@@ -109,7 +110,7 @@ fn icmp_error_quotes_a_gso_packet_without_segmenting_it() {
     assert_eq!(outcome.out[0].2, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });
     let error = outcome.only(1);
     assert_eq!(reported_mtu(&error, &frame), 1_450);
-    assert_eq!(bytes(&error, 14 + 28 + 2), 60_040_u16.to_be_bytes(), "the GSO packet's length");
+    assert_eq!(bytes_at(&error, 14 + 28 + 2), 60_040_u16.to_be_bytes(), "the GSO packet's length");
 }
 
 #[test]
@@ -163,8 +164,8 @@ fn error_for_a_remote_sender_comes_from_the_destination() {
         tables.set_mtu(1, 1_400);
     });
     let frame = udp(mac(70), mac(1), v4(70), 1_400);
-    let out = bench.relay(&vxlan_from(PEERS[0], &frame));
-    let error = &out[50..];
+    let tx_frame = bench.relay(&vxlan_from(PEERS[0], &frame));
+    let error = &tx_frame[50..];
     assert_eq!((reported_mtu(error, &frame), &error[26..30]), (1_400, &v4(1)[..]));
 }
 

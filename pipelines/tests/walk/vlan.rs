@@ -100,8 +100,8 @@ fn network_is_untagged_on_endpoints_and_tagged_on_trunks() {
     let mut bench = bench();
     let frame = udp(mac(0), MacAddr::BROADCAST, v4(0), 67);
     let expected = [(1, frame.clone()), (2, frame.clone())];
-    let trunks = [(VM, tagged(&frame, 100)), (UPLINK, tagged(&frame, 257))];
-    assert_eq!(transmitted(bench.send(0, &frame)), [&expected[..], &trunks].concat());
+    let tagged_copies = [(VM, tagged(&frame, 100)), (UPLINK, tagged(&frame, 257))];
+    assert_eq!(transmitted(bench.send(0, &frame)), [&expected[..], &tagged_copies].concat());
     // Anti-spoofing applies only to endpoints, not to hosts behind a trunk.
     let frame = udp(mac(70), mac(1), v4(99), 67);
     assert_eq!(bench.send(UPLINK, &tagged(&frame, 257)).only(1), frame);

@@ -48,9 +48,9 @@ pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
         let (results, final_objects) = with_daemon(|objects| {
             let front_ends = FrontEnds::open(API.as_ref(), DIRECTORY.as_ref(), container.path());
             let call = |request: &[&str]| {
-                let before = objects();
+                let old_objects = objects();
                 let result = front_ends.call(request[0], request.get(1).unwrap_or(&""));
-                objects().check(&before, &result);
+                objects().check(&old_objects, &result);
                 result
             };
             (lines.chunks(2).take(MAX_REQUESTS).map(call).collect(), objects())
@@ -141,10 +141,10 @@ impl Objects {
             Ok(Effect::Detached(name)) => assert!(!self.endpoints.contains_key(name), "{self:?}"),
             Ok(Effect::Other) => {}
             Err(error) => {
-                let is_clean =
+                let created_nothing =
                     self.endpoints.keys().all(|name| before.endpoints.contains_key(name))
                         && self.services.keys().all(|name| before.services.contains_key(name));
-                assert!(is_clean && !error.is_empty(), "`{error}` has left {self:?}");
+                assert!(created_nothing && !error.is_empty(), "`{error}` has left {self:?}");
             }
         }
     }

@@ -21,7 +21,7 @@ pub struct Generator {
     remote_frames: Vec<Vec<u8>>,
     /// The sequence number of the last ESP packet.
     esp_sequence: u32,
-    service_frames: u16,
+    service_frame_count: u16,
 }
 
 type Mutation = fn(&mut Random, &mut Vec<u8>);
@@ -52,7 +52,7 @@ impl Generator {
     pub fn new(seed: u64) -> Self {
         let (random, templates) = (Random::new(seed), templates::all());
         let remote_frames = templates::remote_frames();
-        Self { random, templates, remote_frames, esp_sequence: 0, service_frames: 0 }
+        Self { random, templates, remote_frames, esp_sequence: 0, service_frame_count: 0 }
     }
 
     /// Generates a frame.
@@ -109,9 +109,9 @@ impl Generator {
     fn service_frame(&mut self) -> InputFrame {
         let random = &mut self.random;
         let kind = random.choose(&[SegmentKind::Syn, SegmentKind::Request, SegmentKind::Response]);
-        self.service_frames = self.service_frames.wrapping_add(1);
+        self.service_frame_count = self.service_frame_count.wrapping_add(1);
         let mut frame =
-            templates::service_segment(self.service_frames / 8, random.choose(&VIPS), kind);
+            templates::service_segment(self.service_frame_count / 8, random.choose(&VIPS), kind);
         let variant = random.below(8);
         match variant {
             // A first fragment, an overlapping one, or a later one.
@@ -184,9 +184,9 @@ fn write_boundary_value(random: &mut Random, frame: &mut Vec<u8>) {
 fn insert_tags(random: &mut Random, frame: &mut Vec<u8>) {
     for _ in 0..1 + random.below(4) {
         if frame.len() >= 12 {
-            let protocol = random.choose(&[0x8100_u16, 0x88a8]);
-            let control = random.word() & 0xf000 | vid(random);
-            frame.splice(12..12, [protocol, control].into_iter().flat_map(u16::to_be_bytes));
+            let tpid = random.choose(&[0x8100_u16, 0x88a8]);
+            let tci = random.next_u16() & 0xf000 | vid(random);
+            frame.splice(12..12, [tpid, tci].into_iter().flat_map(u16::to_be_bytes));
         }
     }
 }
@@ -194,7 +194,7 @@ fn insert_tags(random: &mut Random, frame: &mut Vec<u8>) {
 /// A random VLAN ID, zero, or a configured one.
 fn vid(random: &mut Random) -> u16 {
     match random.below(8) {
-        0 => random.word() & 0xfff,
+        0 => random.next_u16() & 0xfff,
         1 | 2 => 0,
         _ => random.choose(&VIDS),
     }
@@ -203,8 +203,8 @@ fn vid(random: &mut Random) -> u16 {
 /// Makes an IPv4 packet a fragment: first, middle, last, or with an offset beyond the largest packet.
 fn make_fragment(random: &mut Random, frame: &mut Vec<u8>) {
     if frame.get(12..14) == Some(&[8, 0]) && frame.len() >= 34 {
-        let field = random.choose(&[0x2000_u16, 0x2001, 0x0001, 0x1fff, 0x3fff, 0x8000]);
-        frame[20..22].copy_from_slice(&field.to_be_bytes());
+        let fragment_field = random.choose(&[0x2000_u16, 0x2001, 0x0001, 0x1fff, 0x3fff, 0x8000]);
+        frame[20..22].copy_from_slice(&fragment_field.to_be_bytes());
         ipv4::fill_checksum(&mut frame[14..34]);
     }
 }
@@ -234,9 +234,9 @@ fn random_offload_header(random: &mut Random) -> vnet::Header {
     let size = random.choose(&[0, 1, 2, 7, 8, 67, 536, 1_448, 9_000, 0x7fff, 0xffff]);
     let start = random.choose(&[0, 14, 34, 38, 54, 58, 66, 0xfff0, 0xffff]);
     let offset = random.choose(&[0, 2, 6, 16, 17, 0xffff]);
-    let plain = vnet::Header::from_offload(Offload::PLAIN, &[]);
+    let plain_header = vnet::Header::from_offload(Offload::PLAIN, &[]);
     let flags = random.choose(&[0, 1, 1, 1, 2, 3]);
     let gso_type = random.choose(&[0, 1, 1, 3, 4, 4, 5, 5, 0x81, 0x84]);
     let [gso_size, csum_start, csum_offset] = [size, start, offset].map(u16::into);
-    vnet::Header { flags, gso_type, gso_size, csum_start, csum_offset, ..plain }
+    vnet::Header { flags, gso_type, gso_size, csum_start, csum_offset, ..plain_header }
 }

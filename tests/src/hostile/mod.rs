@@ -63,7 +63,7 @@ impl InputFrame {
 /// The fuzz target `frame`: injects the frames of a script into a switch, and checks its accounting.
 pub fn run_frames(script: &[u8]) {
     let mut switch = TestSwitch::new();
-    switch.feed(&InputFrame::read(script));
+    switch.inject(&InputFrame::read(script));
     assert_eq!(switch.check_accounting(), Ok(()));
 }
 
@@ -101,7 +101,7 @@ impl Random {
     }
 
     /// The next 64 bits.
-    pub fn bits(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -111,7 +111,7 @@ impl Random {
 
     /// A number below `limit`, which must not be zero.
     pub fn below(&mut self, limit: usize) -> usize {
-        let product = u128::from(self.bits()) * limit as u128;
+        let product = u128::from(self.next_u64()) * limit as u128;
         usize::try_from(product >> 64).unwrap_or(0)
     }
 
@@ -122,12 +122,12 @@ impl Random {
 
     /// A random byte.
     pub fn byte(&mut self) -> u8 {
-        self.bits().to_be_bytes()[0]
+        self.next_u64().to_be_bytes()[0]
     }
 
     /// A random 16-bit word.
-    pub fn word(&mut self) -> u16 {
-        let [a, b, ..] = self.bits().to_be_bytes();
+    pub fn next_u16(&mut self) -> u16 {
+        let [a, b, ..] = self.next_u64().to_be_bytes();
         u16::from_be_bytes([a, b])
     }
 }

@@ -35,14 +35,14 @@ use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables, Unknown};
 use rtrb::{Consumer, RingBuffer};
 
-use super::templates::{V4, V4_PEER};
+use super::templates::{PEER_V4, V4};
 use super::{InputFrame, templates};
 
 /// The number of ingress ports.
 pub const PORTS: u16 = 11;
 
 /// How many of the ports are endpoints.
-const ENDPOINTS: u16 = 7;
+const ENDPOINT_COUNT: u16 = 7;
 
 pub(super) const UNDERLAY: PortId = PortId(10);
 
@@ -174,9 +174,9 @@ impl TestSwitch {
     }
 
     /// Injects frames, processes them, and drains the output.
-    pub fn feed(&mut self, inputs: &[InputFrame]) {
+    pub fn inject(&mut self, inputs: &[InputFrame]) {
         for inputs in inputs.chunks(BATCH) {
-            inputs.iter().for_each(|input| self.load(input));
+            inputs.iter().for_each(|input| self.enqueue_rx(input));
             self.poll();
         }
     }
@@ -245,7 +245,7 @@ impl TestSwitch {
     }
 
     /// Queues a frame for reception at its port, as a device would.
-    fn load(&mut self, input: &InputFrame) {
+    fn enqueue_rx(&mut self, input: &InputFrame) {
         self.frames.injected += 1;
         self.advance_time(input.seconds);
         let (far_end, _, counters) = &mut self.ports[input.port.index()];
@@ -373,18 +373,18 @@ pub(super) const GATEWAY: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 1]);
 
 fn tables() -> Tables {
     let mut tables = Tables::new(67);
-    for number in 0..ENDPOINTS {
+    for number in 0..ENDPOINT_COUNT {
         let port = PortId(number);
         let segment = SegmentId([1, 1, 1, 2, 2, 3, 3][port.index()]);
-        *tables.ports.row_mut(port.index()) = port_row(port, segment);
+        *tables.ports.row_mut(port.index()) = port_entry(port, segment);
         if let Some(key) = Key::new(segment, mac(number.to_be_bytes()[1])) {
             tables.stations.insert(key, port);
         }
     }
     let [native, open, guarded] = VIDS.map(|number| Vid::new(number).expect("a VLAN"));
-    let tagged = trunk([(2, Tagging::Tagged(open)), (1, Tagging::Tagged(guarded))]);
+    let tagged_trunk = trunk([(2, Tagging::Tagged(open)), (1, Tagging::Tagged(guarded))]);
     let native = trunk([(2, Tagging::Native(Some(native))), (1, Tagging::Tagged(open))]);
-    for (port, role) in [(8, tagged), (9, native)] {
+    for (port, role) in [(8, tagged_trunk), (9, native)] {
         *tables.ports.row_mut(port) = Port { role, learns: true, mac_limit: 7, ..Port::default() };
     }
     let gateway = Identity::new(GATEWAY, ["10.0.9.1", "fd00:9::1"].map(|a| a.parse().unwrap()));
@@ -408,9 +408,9 @@ fn tables() -> Tables {
     }
     add_overlay(&mut tables);
     add_egress(&mut tables);
-    let over_limit =
+    let client_key =
         Neighbor { segment: SegmentId(1), address: IpAddr::from(OVER_LIMIT_CLIENT).into() };
-    tables.crowding = Arc::new(vec![over_limit]);
+    tables.crowding = Arc::new(vec![client_key]);
     let allow_all =
         Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
     let (protocol, ports) = (Some(protocol::UDP), Some(0..=1023));
@@ -476,7 +476,7 @@ fn add_overlay(tables: &mut Tables) {
             tables.neighbors.insert(Neighbor { segment, address: address.into() }, mac(remote));
         }
     }
-    tables.inbound.insert(Arc::new(Inbound::new(SPI, templates::key(), TUNNELS[0])));
+    tables.inbound.insert(Arc::new(Inbound::new(SPI, templates::esp_key(), TUNNELS[0])));
     let row = tables.segments.row_mut(ENCRYPTED_SEGMENT.index());
     Arc::make_mut(&mut row.members).push(TUNNELS[0]);
     tables.vnis.insert(Some(encrypted_vni), ENCRYPTED_SEGMENT);
@@ -497,7 +497,7 @@ fn services() -> Services {
     let socket =
         |address: [u8; 4]| Socket { address: IpAddr::from(address).into(), port: SERVICE_PORT };
     // The first VIP hairpins to the client itself. The others share one backend.
-    let backends = std::iter::once((V4, 0)).chain(std::iter::repeat((V4_PEER, 1)));
+    let backends = std::iter::once((V4, 0)).chain(std::iter::repeat((PEER_V4, 1)));
     let services = VIPS.into_iter().zip(backends).flat_map(|(vip, (address, port))| {
         let backend = Backend { socket: socket(address), station: mac(port), weight: 1 };
         [protocol::TCP, protocol::SCTP].map(|protocol| {
@@ -524,7 +524,7 @@ fn trunk(segments: [(u16, Tagging); 2]) -> Role {
     Role::Trunk(Arc::new(trunk.expect("each segment has a VLAN of its own")))
 }
 
-fn port_row(port: PortId, segment: SegmentId) -> Port {
+fn port_entry(port: PortId, segment: SegmentId) -> Port {
     let host = u8::try_from(port.0 + 10).unwrap_or(0);
     let addresses = [v4(host).into(), v6(host).into()];
     let over_limit = (port.0 == 0).then_some(OVER_LIMIT_CLIENT.into());

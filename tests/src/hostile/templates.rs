@@ -21,22 +21,22 @@ use crate::raw::{arp_frame, build};
 pub(super) type Template = (Vec<u8>, Offload);
 
 pub(super) const V4: [u8; 4] = [10, 0, 9, 10];
-pub(super) const V4_PEER: [u8; 4] = [10, 0, 9, 11];
-const V4_GATEWAY: [u8; 4] = [10, 0, 9, 1];
-const OUTSIDE: [u8; 4] = [198, 51, 100, 67];
+pub(super) const PEER_V4: [u8; 4] = [10, 0, 9, 11];
+const GATEWAY_V4: [u8; 4] = [10, 0, 9, 1];
+const OUTSIDE_V4: [u8; 4] = [198, 51, 100, 67];
 
 /// Frames from the endpoint of port 0: to another endpoint, to the gateway, and broadcast.
 pub(super) fn all() -> Vec<Template> {
-    let plain =
+    let without_offload =
         |frames: &[Vec<Vec<u8>>]| frames.concat().into_iter().map(|frame| (frame, Offload::PLAIN));
     let mut templates = Vec::new();
     for destination in [mac(1).0, GATEWAY.0, [0xff; 6], mac(77).0] {
-        templates.extend(plain(&[datagrams((0, 10), destination, &[0, 1, 67, 1_472])]));
-        templates.extend(plain(&[echo_requests(destination)]));
+        templates.extend(without_offload(&[datagrams((0, 10), destination, &[0, 1, 67, 1_472])]));
+        templates.extend(without_offload(&[echo_requests(destination)]));
     }
-    templates.extend(plain(&[arp(), neighbour_discovery(), extension_headers()]));
+    templates.extend(without_offload(&[arp(), neighbour_discovery(), extension_headers()]));
     templates.extend([mac(1).0, mac(2).0, [0xff; 6]].into_iter().flat_map(gso_packets));
-    templates.extend(plain(&[other_ethertypes(), egress(), multicast()]));
+    templates.extend(without_offload(&[other_ethertypes(), egress_frames(), multicast()]));
     templates
 }
 
@@ -49,7 +49,7 @@ fn ethernet(destination: [u8; 6]) -> PacketBuilderStep<Ethernet2Header> {
 fn datagrams((port, host): (u8, u8), destination: [u8; 6], lengths: &[usize]) -> Vec<Vec<u8>> {
     let ethernet = || PacketBuilder::ethernet2(mac(port).0, destination);
     let frames = |&len: &usize| {
-        let udp = ethernet().ipv4([10, 0, 9, host], V4_PEER, 64).udp(67, 257);
+        let udp = ethernet().ipv4([10, 0, 9, host], PEER_V4, 64).udp(67, 257);
         let tcp = ethernet().ipv6(v6(host), v6(11), 64).tcp(67, 257, 1, 2);
         let payload = vec![7; len];
         [build(|frame| udp.write(frame, &payload)), build(|frame| tcp.write(frame, &payload))]
@@ -59,7 +59,7 @@ fn datagrams((port, host): (u8, u8), destination: [u8; 6], lengths: &[usize]) ->
 
 fn echo_requests(destination: [u8; 6]) -> Vec<Vec<u8>> {
     let frames = |payload: Vec<u8>| {
-        let v4 = ethernet(destination).ipv4(V4, V4_GATEWAY, 64).icmpv4_echo_request(1, 2);
+        let v4 = ethernet(destination).ipv4(V4, GATEWAY_V4, 64).icmpv4_echo_request(1, 2);
         let v6 = ethernet(destination).ipv6(v6(10), v6(1), 64).icmpv6_echo_request(1, 2);
         [build(|frame| v4.write(frame, &payload)), build(|frame| v6.write(frame, &payload))]
     };
@@ -69,7 +69,7 @@ fn echo_requests(destination: [u8; 6]) -> Vec<Vec<u8>> {
 fn arp() -> Vec<Vec<u8>> {
     let (request, reply, unknown) = (ArpOperation::REQUEST, ArpOperation::REPLY, ArpOperation(7));
     let packets =
-        [(request, V4_GATEWAY), (request, V4_PEER), (reply, V4_GATEWAY), (unknown, V4_GATEWAY)];
+        [(request, GATEWAY_V4), (request, PEER_V4), (reply, GATEWAY_V4), (unknown, GATEWAY_V4)];
     packets.map(|(operation, target)| arp_frame(operation, (mac(0).0, V4), target)).into()
 }
 
@@ -107,7 +107,7 @@ fn gso_packets(destination: [u8; 6]) -> [Template; 4] {
     let template = |(gso, len, gso_size)| {
         let (ip, csum_start) = match gso {
             Gso::Tcp6 => (ethernet(destination).ipv6(v6(10), v6(11), 64), 54),
-            _ => (ethernet(destination).ipv4(V4, V4_PEER, 64), 34),
+            _ => (ethernet(destination).ipv4(V4, PEER_V4, 64), 34),
         };
         let (frame, csum_offset) = match gso {
             Gso::Udp => (build(|frame| ip.udp(67, 257).write(frame, &vec![7; len])), 6),
@@ -143,16 +143,16 @@ fn other_ethertypes() -> Vec<Vec<u8>> {
 /// Multicast to a group with members and to one without, and IGMP and MLD reports and queries.
 fn multicast() -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
-    let mut v4 = |group: [u8; 4], number: IpNumber, body: &[u8]| {
+    let mut push_ipv4 = |group: [u8; 4], number: IpNumber, body: &[u8]| {
         let ip = ethernet([1, 0, 0x5e, group[1], group[2], group[3]]).ipv4(V4, group, 1);
         frames.push(build(|frame| ip.write(frame, number, body)));
     };
-    v4(GROUP, IpNumber::UDP, &[0; 67]);
-    v4([239, 1, 2, 4], IpNumber::UDP, &[0; 67]);
+    push_ipv4(GROUP, IpNumber::UDP, &[0; 67]);
+    push_ipv4([239, 1, 2, 4], IpNumber::UDP, &[0; 67]);
     let records = [Interest::Wanted, Interest::Left]
         .map(|interest| Record { group: GROUP.into(), wish: interest });
-    v4([224, 0, 0, 22], IpNumber::IGMP, &igmp::report(&records, true));
-    v4([224, 0, 0, 1], IpNumber::IGMP, &igmp::query(None, Duration::from_secs(1), 125));
+    push_ipv4([224, 0, 0, 22], IpNumber::IGMP, &igmp::report(&records, true));
+    push_ipv4([224, 0, 0, 1], IpNumber::IGMP, &igmp::query(None, Duration::from_secs(1), 125));
     for (kind, group) in [(143, 0x16), (130, 1)] {
         let mut source = v6(10);
         source[..8].copy_from_slice(&[0xfe, 0x80, 0, 0, 0, 0, 0, 0]);
@@ -170,7 +170,7 @@ pub(super) fn remote_frames() -> Vec<Vec<u8>> {
     let [sender, receiver] = REMOTES;
     let datagrams_to = |destination| datagrams((sender, sender), destination, &[0, 67, 1_400]);
     let mut frames = [mac(1).0, mac(receiver).0, [0xff; 6]].map(datagrams_to).concat();
-    frames.push(arp_frame(ArpOperation::REQUEST, (mac(sender).0, [10, 0, 9, sender]), V4_PEER));
+    frames.push(arp_frame(ArpOperation::REQUEST, (mac(sender).0, [10, 0, 9, sender]), PEER_V4));
     // IGMP and MLD messages, as the snooper of a remote heddle sends them.
     frames.extend(multicast().into_iter().map(|mut frame| {
         frame[6..12].copy_from_slice(&SNOOPING_MAC.0);
@@ -178,21 +178,21 @@ pub(super) fn remote_frames() -> Vec<Vec<u8>> {
     }));
     // A packet that the peer relays from an external client, for a port that is not published.
     let ethernet = PacketBuilder::ethernet2(published::RELAY_MAC.0, mac(1).0);
-    let tcp = ethernet.ipv4(OUTSIDE, LOCAL_VTEP, 64).tcp(67, SERVICE_PORT, 1, 2);
+    let tcp = ethernet.ipv4(OUTSIDE_V4, LOCAL_VTEP, 64).tcp(67, SERVICE_PORT, 1, 2);
     frames.push(build(|frame| tcp.write(frame, &[7; 67])));
     frames
 }
 
 /// Egress traffic: an echo request, two fragments of a datagram, and an ICMP error.
-fn egress() -> Vec<Vec<u8>> {
-    let ip = || ethernet(GATEWAY.0).ipv4(V4, OUTSIDE, 64);
+fn egress_frames() -> Vec<Vec<u8>> {
+    let ip = || ethernet(GATEWAY.0).ipv4(V4, OUTSIDE_V4, 64);
     let echo = build(|frame| ip().icmpv4_echo_request(67, 1).write(frame, &[7; 67]));
     let fragment = |field: u16| {
         let mut frame = build(|frame| ip().udp(67, 257).write(frame, &[7; 248]));
         frame[20..22].copy_from_slice(&field.to_be_bytes());
         frame
     };
-    let response = PacketBuilder::ipv4(OUTSIDE, V4, 64).udp(257, 67);
+    let response = PacketBuilder::ipv4(OUTSIDE_V4, V4, 64).udp(257, 67);
     let quoted = build(|packet| response.write(packet, &[7; 67]));
     let error = build(|frame| ip().icmpv4_raw(3, 3, [0; 4]).write(frame, &quoted));
     vec![echo, fragment(0x2000), fragment(0x0020), error]
@@ -213,7 +213,7 @@ pub(super) fn service_segment(port: u16, vip: [u8; 4], kind: SegmentKind) -> Vec
         SegmentKind::Syn => request().syn(),
         SegmentKind::Request => request().ack(7),
         SegmentKind::Response => {
-            ethernet(1, mac(0).0).ipv4(V4_PEER, V4, 64).tcp(SERVICE_PORT, port, 1, 2).ack(7)
+            ethernet(1, mac(0).0).ipv4(PEER_V4, V4, 64).tcp(SERVICE_PORT, port, 1, 2).ack(7)
         }
     };
     build(|frame| tcp.write(frame, &[7; 67]))
@@ -227,7 +227,7 @@ pub(super) enum SegmentKind {
 }
 
 /// The ESP key of the first peer.
-pub(super) fn key() -> Key {
+pub(super) fn esp_key() -> Key {
     Key::new(Cipher::Aes128Gcm, &[7; 16], [6, 7, 2, 5]).expect("sixteen bytes")
 }
 
@@ -240,7 +240,7 @@ pub(super) fn encrypt_esp(number: u32, frame: &[u8]) -> Vec<u8> {
     body.extend([padding.to_le_bytes()[0], 17]);
     let (spi, number) = (SPI.to_u32().to_be_bytes(), number.to_be_bytes());
     let iv = [number; 2].concat().try_into().expect("eight bytes");
-    let icv = key().seal(iv, &[spi, [0; 4], number].concat(), &mut body);
+    let icv = esp_key().seal(iv, &[spi, [0; 4], number].concat(), &mut body);
     let mut packet = [headers, &spi, &number, &iv, &body, &icv].concat();
     let length = u16::try_from(packet.len() - 14).expect("a packet");
     packet[16..18].copy_from_slice(&length.to_be_bytes());

@@ -8,7 +8,7 @@ use perf::lab::host::Container;
 use tempfile::TempDir;
 
 use super::Testbed;
-use crate::{Machine, Namespace, assign};
+use crate::{Machine, Namespace, add_addresses};
 
 /// Up to five machines and their router. heddle and Docker are not started.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl<const N: usize> Testbed<Lan<N>> {
         let (bed, disks) = (Testbed::empty(), tempfile::tempdir().unwrap());
         let router = bed.add_namespace("router");
         router.netlink(|netlink| netlink.add_bridge("lan")).unwrap();
-        assign(&router, "lan", &[[192, 0, 2, 1].into()]);
+        add_addresses(&router, "lan", &[[192, 0, 2, 1].into()]);
         let bridge =
             router.change_link("lan", |netlink, index| netlink.set_up(index).map(|()| index));
         let namespaces: [_; N] =

@@ -12,7 +12,7 @@ use perf::lab::host::{Container, Lab};
 use perf::lab::switch::Switch;
 use serde_json::Value;
 
-use crate::plan::host_table;
+use crate::plan::host_section;
 use crate::{Client, TestLock, heddle};
 
 pub use lan::Lan;
@@ -64,7 +64,7 @@ impl Testbed<()> {
 
     /// Starts heddle on `host`. `tables` is its configuration after the `[host]` table.
     pub fn start_heddle(&self, host: &Container, memory: &str, tables: &str) -> Switch {
-        let text = host_table(self.directory(), &host.own_netns(), memory) + tables;
+        let text = host_section(self.directory(), &host.own_netns(), memory) + tables;
         Switch::start(&self.lab, host, &heddle(), &text).unwrap()
     }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{Exit, Testbed, TopologyPlan, track_upgrade};
 use crate::plan::{defaults_to_taps, offload_line};
 use crate::{
-    Client, Family, Namespace, Paced, eventually, heddle, service_table, stdout_of,
+    Client, Family, Namespace, Paced, eventually, heddle, service_toml, stdout_of,
     transfer_both_ways,
 };
 
@@ -99,7 +99,7 @@ impl OverlayPlan for Plan {
 pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String {
     let ports = [json!({ "target": target, "published": published })];
     let backends = [json!({ "address": backend })];
-    service_table("front", json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends }))
+    service_toml("front", json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends }))
 }
 
 /// Builds the overlay with veths instead of the plan's default TAPs, because container engines give containers veths.
@@ -175,7 +175,7 @@ impl Testbed<Overlay> {
 
     /// Upgrades a host from another build to the binary under test, with that build's command line.
     pub fn upgrade_from(&mut self, host: usize, binary: &Path) {
-        let mut upgrade = self.on(host).command_of(binary, "upgrade --json --binary");
+        let mut upgrade = self.on(host).command_with(binary, "upgrade --json --binary");
         track_upgrade(&self.lab, self.topology.switch(host), &stdout_of(upgrade.arg(heddle())));
     }
 
@@ -190,7 +190,7 @@ impl Testbed<Overlay> {
     }
 
     /// Removes a container, and creates it again on another host.
-    pub fn relocate(&mut self, container: usize, host: usize) {
+    pub fn move_container(&mut self, container: usize, host: usize) {
         self.topology.relocate(&self.lab, container, host).unwrap();
     }
 
@@ -224,8 +224,8 @@ impl Testbed<Overlay> {
     /// Waits until the first two hosts have negotiated keys, and installed the SAs of both directions.
     pub fn wait_for_keys(&self) {
         for client in [0, 1].map(|host| self.on(host)) {
-            let age = || client.show("keys")["peers"][0]["age"].as_u64();
-            eventually("the hosts have negotiated keys", age);
+            let key_age = || client.show("keys")["peers"][0]["age"].as_u64();
+            eventually("the hosts have negotiated keys", key_age);
             for direction in ["in", "out"] {
                 eventually("the SAs are installed", || client.row("sas", "direction", direction));
             }

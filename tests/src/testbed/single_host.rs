@@ -16,8 +16,8 @@ use serde_json::Value;
 use super::{Exit, Testbed, TopologyPlan, track_upgrade};
 use crate::raw::MacAndIp;
 use crate::{
-    Client, DEVICE, DeviceCounters, Family, NIC, Namespace, Plan, TIMEOUT, WIRE, add_port_veth,
-    assign, eventually, heddle, host_device, wait_until,
+    Client, DEVICE, DeviceCounters, Family, NIC, NIC_PEER, Namespace, Plan, TIMEOUT, add_addresses,
+    add_port_veth, eventually, heddle, host_device, wait_until,
 };
 
 /// One host with heddle, and a container for each port of a [`Plan`].
@@ -245,7 +245,7 @@ impl Testbed {
         for port in plan.ports() {
             if !containers.contains_key(port) {
                 let container = self.lab.container(port).unwrap();
-                if plan.kind(port).is_existing() {
+                if plan.kind(port).is_precreated() {
                     let addresses = Family::BOTH.map(|family| plan.address(port, family));
                     add_port_veth(host, port, &container, &addresses);
                 }
@@ -263,11 +263,11 @@ impl Testbed {
         other.wait_until_running(device, TIMEOUT, self.cancel()).unwrap();
     }
 
-    /// Creates a namespace whose device [`WIRE`] has these addresses, and is connected to [`NIC`].
+    /// Creates a namespace whose device [`NIC_PEER`] has these addresses, and is connected to [`NIC`].
     pub fn add_lan(&self, mtu: u32, addresses: &[IpAddr]) -> Container {
         let lan = self.add_namespace("outside");
-        self.connect_nic(&lan, WIRE, mtu);
-        assign(&lan, WIRE, addresses);
+        self.connect_nic(&lan, NIC_PEER, mtu);
+        add_addresses(&lan, NIC_PEER, addresses);
         lan
     }
 
@@ -308,6 +308,6 @@ impl Testbed {
         // A port's container may not exist yet, so its namespace name is derived from the prefix in the name of the lab's directory.
         let prefix = self.directory().file_name().unwrap().display();
         let private_netns = self.host().own_netns();
-        self.plan().text(self.directory(), &private_netns, |port| format!("{prefix}-{port}"))
+        self.plan().to_toml(self.directory(), &private_netns, |port| format!("{prefix}-{port}"))
     }
 }

@@ -33,10 +33,10 @@ fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
     };
     let mut bed = Testbed::start(plan(""));
     // Makes the kernel send router solicitations from a link-local address that is not derived from the MAC.
-    let settings = format!("/proc/sys/net/ipv6/conf/{DEVICE}");
+    let sysctl_dir = format!("/proc/sys/net/ipv6/conf/{DEVICE}");
     let script = format!(
-        "ip link set {DEVICE} down; echo 3 >{settings}/addr_gen_mode; echo 1 >{settings}/accept_ra
-         echo -1 >{settings}/router_solicitations; ip link set {DEVICE} up"
+        "ip link set {DEVICE} down; echo 3 >{sysctl_dir}/addr_gen_mode; echo 1 >{sysctl_dir}/accept_ra
+         echo -1 >{sysctl_dir}/router_solicitations; ip link set {DEVICE} up"
     );
     bed.netns("private").sh(&script);
     wait_within("two solicitations are dropped", TIMEOUT * 3, || bed.drops("spoofed_ip") >= 2);
@@ -53,8 +53,8 @@ fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
     let log = bed.switch().log_tail();
     assert_eq!(log.matches(SUGGESTED_OPTION).count(), 2, "{log}");
 
-    let doctor = |bed: &Testbed| anti_spoof_checks(bed.host(), bed);
-    let checks = doctor(&bed);
+    let run_doctor = |bed: &Testbed| anti_spoof_checks(bed.host(), bed);
+    let checks = run_doctor(&bed);
     let subjects: Vec<_> = checks.iter().map(|check| check["subject"].as_str().unwrap()).collect();
     assert_eq!(subjects, ["a", "b"]);
     assert_eq!(checks[0]["status"], "warning");
@@ -62,7 +62,7 @@ fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
     assert!(checks[0]["fix"].as_str().unwrap().contains(SUGGESTED_OPTION), "{checks:?}");
 
     bed.reload(plan("anti_spoof = false"));
-    wait_until("the warnings end", || doctor(&bed).is_empty());
+    wait_until("the warnings end", || run_doctor(&bed).is_empty());
 }
 
 #[test]
@@ -70,14 +70,14 @@ fn a_docker_container_is_reported_by_its_name() {
     let mut bed = Testbed::start(overlay_hosts(&[1]));
     bed.host(0).exec("ip link set lo up");
     let engine = Engine::start(&bed, 0);
-    let key = format!("[host]\nswarm = {:?}\n", engine.socket());
-    bed.configure(0, |text| text.replacen("[host]\n", &key, 1));
+    let swarm_setting = format!("[host]\nswarm = {:?}\n", engine.socket());
+    bed.configure(0, |text| text.replacen("[host]\n", &swarm_setting, 1));
     // Upgrades to apply the change, because `[host]` settings are read only when a process starts.
     bed.upgrade(0);
 
     engine.create_network("--subnet=192.168.57.0/24 --ipv6 --subnet=fd00:57::/64 own");
-    engine.server("ordinary", "own", &[]);
-    engine.server("balancer", "own", &["--cap-add", "NET_ADMIN"]);
+    engine.run_server("ordinary", "own", &[]);
+    engine.run_server("balancer", "own", &["--cap-add", "NET_ADMIN"]);
     let script = "ip address add 192.168.57.67/24 dev eth0 && \
                   ! ping -c 3 -W 1 -I 192.168.57.67 192.168.57.1";
     engine.run(&["exec", "balancer", "sh", "-c", script]);

@@ -139,9 +139,9 @@ fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
     let [sender, mut receiver] = ["a", "b"].map(|port| Raw::open(bed.netns(port), DEVICE));
     let [forged, valid] = [2, 16].map(|csum_offset| raw::partial_checksum(34, csum_offset));
     [forged, valid].into_iter().for_each(|offload| sender.send(&frame, offload));
-    let is_sent = |(bytes, _): &raw::Frame| *bytes == frame;
-    let mut received = receiver.receive_until(&from.0.0, |frames| frames.iter().any(is_sent));
-    received.retain(is_sent);
+    let is_sent_frame = |(bytes, _): &raw::Frame| *bytes == frame;
+    let mut received = receiver.receive_until(&from.0.0, |frames| frames.iter().any(is_sent_frame));
+    received.retain(is_sent_frame);
     assert_eq!((received, bed.drops("bad_offload")), (vec![(frame, valid)], 1));
 }
 
@@ -150,7 +150,7 @@ fn a_spoofed_source_ip_is_dropped() {
     let bed = Testbed::start(Plan::pair(""));
     for family in Family::BOTH {
         let spoofed_ip = Plan::address_of(1, 99, family);
-        assign(bed.container("a"), DEVICE, &[spoofed_ip]);
+        add_addresses(bed.container("a"), DEVICE, &[spoofed_ip]);
         // With a static neighbour entry, the IP packet itself has to be dropped, and not only ARP.
         add_static_neighbour(&bed, "b", family);
         let server = bed.netns("b").bind_udp((bed.address("b", family), 0));
@@ -160,8 +160,8 @@ fn a_spoofed_source_ip_is_dropped() {
             bed.netns("a").bind_udp((from, 0)).send_to(b"67", server_address).unwrap();
             server.recv(&mut [0; 8])
         };
-        let own_ip = bed.address("a", family);
-        assert_eq!(send(own_ip, TIMEOUT).unwrap(), 2, "{own_ip}");
+        let assigned_ip = bed.address("a", family);
+        assert_eq!(send(assigned_ip, TIMEOUT).unwrap(), 2, "{assigned_ip}");
         let error = send(spoofed_ip, NO_REPLY_TIMEOUT).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::WouldBlock, "{spoofed_ip}");
         // The container cannot receive traffic for the spoofed address either.
@@ -179,8 +179,8 @@ fn networks_without_anti_spoofing_learn_new_macs() {
 
 #[test]
 fn broadcast_storms_are_rate_limited() {
-    const PER_SECOND: u64 = 100;
-    let limits = format!("limits = {{ storm = \"{PER_SECOND}pps\" }}");
+    const STORM_PPS: u64 = 100;
+    let limits = format!("limits = {{ storm = \"{STORM_PPS}pps\" }}");
     let bed =
         Testbed::start(Plan::new().network("web", "").port("a", &limits).with_ports(&["b", "c"]));
     let ([receiver, _ipv6], started) = (open_receivers(&bed, "b"), Instant::now());
@@ -189,15 +189,16 @@ fn broadcast_storms_are_rate_limited() {
     (0..2000).for_each(|_| drop(socket.send_to(b"storm", (Ipv4Addr::BROADCAST, PORT_V4))));
     let delivered = read_all(&receiver, 1).len() as u64;
     // The burst is 100 ms of the rate. ARP and ND may have used part of it.
-    let maximum = PER_SECOND / 10 + PER_SECOND * (started.elapsed().as_secs() + 1);
+    let maximum = STORM_PPS / 10 + STORM_PPS * (started.elapsed().as_secs() + 1);
     assert!((1..=maximum).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
     assert!(bed.drops("storm") >= 2000 - delivered);
     // Unicast is not subject to the storm limit.
     let pair = bed.pair("a", "b", Family::V4);
-    let time = Duration::from_millis(300);
+    let duration = Duration::from_millis(300);
     wait_until("unicast passes", || {
-        let trips = perf::lab::traffic::udp::round_trips(&pair, 67, time, bed.cancel()).unwrap();
-        trips.lost() == 0 && trips.received > PER_SECOND
+        let trips =
+            perf::lab::traffic::udp::round_trips(&pair, 67, duration, bed.cancel()).unwrap();
+        trips.lost() == 0 && trips.received > STORM_PPS
     });
 }
 

@@ -22,7 +22,7 @@ struct Frame {
     time: f64,
     icmp_type: String,
     udp_port: String,
-    tcp_payload: u64,
+    tcp_payload_len: u64,
 }
 
 impl Capture {
@@ -54,11 +54,11 @@ impl Capture {
 
 /// Panics if tshark finds the file truncated.
 fn read_with_tshark(file: &Path) -> Vec<Frame> {
-    const FIELDS: &str = "frame.interface_name frame.packet_flags_direction frame.comment \
+    const TSHARK_FIELDS: &str = "frame.interface_name frame.packet_flags_direction frame.comment \
         frame.len frame.cap_len frame.time_epoch icmp.type udp.dstport tcp.len";
     let mut command = Command::new("tshark");
     command.arg("-r").arg(file).args(["-n", "-T", "fields", "-E", "separator=|"]);
-    command.args(FIELDS.split(' ').flat_map(|field| ["-e", field]));
+    command.args(TSHARK_FIELDS.split(' ').flat_map(|field| ["-e", field]));
     let output = command.output().expect("tshark");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && !errors.contains("cut short"), "{errors}");
@@ -82,7 +82,7 @@ fn parse_frame(line: &str) -> Frame {
         time: fields[5].parse().unwrap(),
         icmp_type: fields[6].to_owned(),
         udp_port: fields[7].to_owned(),
-        tcp_payload: fields[8].parse().unwrap_or(0),
+        tcp_payload_len: fields[8].parse().unwrap_or(0),
     }
 }
 
@@ -101,13 +101,13 @@ fn send_tcp(bed: &Testbed, bytes: u64) {
 
 #[test]
 fn traffic_is_captured_in_both_directions_at_both_ports() {
-    const BYTES: u64 = (1 << 20) + 67;
+    const TCP_BYTES: u64 = (1 << 20) + 67;
     let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let start = since_epoch();
     let capture = Capture::start(&bed, ALL_PORTS);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    send_tcp(&bed, BYTES);
+    send_tcp(&bed, TCP_BYTES);
     let (stderr, frames) = capture.finish();
     assert_eq!(stderr.trim(), format!("{} frames", frames.len()), "no frame is missed");
     for (port, is_outbound, kind) in
@@ -117,9 +117,9 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
         assert_eq!(echoes.count(), 3, "{port} {is_outbound} {kind}");
     }
     let payload = |port, is_outbound| {
-        frames_at(&frames, port, is_outbound).map(|f| f.tcp_payload).sum::<u64>()
+        frames_at(&frames, port, is_outbound).map(|f| f.tcp_payload_len).sum::<u64>()
     };
-    assert!(payload("a", false) >= BYTES);
+    assert!(payload("a", false) >= TCP_BYTES);
     assert_eq!(payload("a", false), payload("b", true));
     let gso_frames: Vec<_> = frames.iter().filter(|frame| frame.length > 1514).collect();
     assert!(!gso_frames.is_empty(), "GSO packets are captured unsegmented");
@@ -143,11 +143,11 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     bed.netns("a").exec(&format!("ip address add {spoofed_ip}/32 dev {DEVICE}"));
     let capture = Capture::start(&bed, &["all", "udp", "and", "l4", "port", "6767"]);
     let destination = (bed.address("b", Family::V4), PORT);
-    let before = bed.drops("spoofed_ip");
+    let old_drops = bed.drops("spoofed_ip");
     for source in [spoofed_ip, bed.address("a", Family::V4)] {
         bed.netns("a").bind_udp((source, 0)).send_to(&[7; 67], destination).unwrap();
     }
-    wait_until("the drop is counted", || bed.drops("spoofed_ip") == before + 1);
+    wait_until("the drop is counted", || bed.drops("spoofed_ip") == old_drops + 1);
     let (_, frames) = capture.finish();
     let udp: Vec<_> = frames.iter().filter(|f| f.udp_port == PORT.to_string()).collect();
     let directions: Vec<_> = udp.iter().map(|f| (&*f.port, f.is_outbound)).collect();
@@ -190,13 +190,13 @@ fn capture_ping(bed: &Testbed<Overlay>, port: &str, frames: usize) -> Vec<Frame>
 
 #[test]
 fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
-    const BYTES: u64 = (16 << 20) + 67;
+    const TCP_BYTES: u64 = (16 << 20) + 67;
     let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let capture = Capture::start(&bed, &["all", "--buffer", "128KiB"]);
     capture.signal(Signal::STOP);
     let flow = Paced::start(&bed.pair("b", "a", Family::V4), Duration::from_millis(1));
-    send_tcp(&bed, BYTES);
+    send_tcp(&bed, TCP_BYTES);
     flow.stop().assert_no_loss();
     capture.signal(Signal::CONT);
     let (stderr, frames) = capture.finish();
@@ -217,9 +217,9 @@ fn a_capture_stops_when_its_client_is_killed() {
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     drop(capture);
     // The killed capture does not block or corrupt the next one.
-    let second = Capture::start(&bed, &["a", "icmp"]);
+    let second_capture = Capture::start(&bed, &["a", "icmp"]);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let (_, frames) = second.finish();
+    let (_, frames) = second_capture.finish();
     assert_eq!(frames.len(), 6, "{frames:#?}");
     assert!(frames.iter().all(|frame| frame.port == "a"));
 }

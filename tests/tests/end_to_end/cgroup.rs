@@ -8,7 +8,7 @@ use tests::prelude::*;
 
 /// Replaces a machine's `/sys/fs/cgroup` by a new cgroup below `$name`. The first mount is made from a cgroup
 /// namespace, because it would otherwise reset the hierarchy's options.
-const MOUNT: &str = r#"
+const MOUNT_SCRIPT: &str = r#"
     set -e
     unshare --cgroup mount -t cgroup2 cgroup2 /mnt
     mkdir -p /mnt/$name
@@ -31,7 +31,7 @@ impl Cgroup {
 
     /// Gives a machine a subtree of its own, and the command `in-cgroup`, which runs a program at its root.
     pub(super) fn mount(&self, machine: &Machine) {
-        machine.run(&format!("name={}\n{MOUNT}", self.0));
+        machine.run(&format!("name={}\n{MOUNT_SCRIPT}", self.0));
     }
 }
 

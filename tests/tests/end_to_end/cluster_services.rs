@@ -15,7 +15,7 @@ impl Cluster {
     }
 
     fn with_network(options: &str) -> Self {
-        let cluster = Self::form();
+        let cluster = Self::form_cluster();
         promote_all(&cluster.bed);
         cluster.deploy(options, 3);
         (0..3).for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
@@ -23,7 +23,7 @@ impl Cluster {
     }
 
     /// One manager and two workers, without a network.
-    fn form() -> Self {
+    fn form_cluster() -> Self {
         Self { bed: start_cluster(overlay_hosts(&[1, 1, 1]).kernel_host(0), without_objects) }
     }
 
@@ -62,18 +62,18 @@ impl Cluster {
     }
 
     /// The backends of the next 30 connections, or `None` if one fails.
-    fn backends(&self, host: usize) -> Option<BTreeSet<usize>> {
+    fn backends_reached(&self, host: usize) -> Option<BTreeSet<usize>> {
         (0..30).map(|_| Some(self.connect(host)?.1)).collect()
     }
 
     fn wait_for_backends(&self, host: usize, expected: &[usize]) {
         eventually(&format!("host {host} serves {expected:?}"), || {
-            self.backends(host).filter(|backends| backends.iter().eq(expected))
+            self.backends_reached(host).filter(|backends| backends.iter().eq(expected))
         });
     }
 
     /// Sets the `isolated` flag of the hosts' ports on the underlay bridge. Isolated ports cannot reach each other.
-    fn isolate(&self, hosts: &[usize], state: &str) {
+    fn set_isolated(&self, hosts: &[usize], state: &str) {
         let bridge = self.bed.wire().middle().unwrap();
         for host in hosts {
             bridge.exec(&format!("bridge link set dev port{host} isolated {state}"));
@@ -102,15 +102,15 @@ fn a_service_outlives_the_host_that_created_it() {
     let mut cluster = Cluster::start();
     // This service is published on one host only, so it belongs to that host.
     cluster.run(0, "service create own --network app --port 9090:80,mode=host --backend app-1");
-    let file: toml::Table = cluster.bed.configuration(2).parse().unwrap();
-    let cache = format!("{}/cluster-records.json", file["host"]["state"].as_str().unwrap());
+    let config: toml::Table = cluster.bed.configuration(2).parse().unwrap();
+    let cache_path = format!("{}/cluster-records.json", config["host"]["state"].as_str().unwrap());
     eventually("the service is in the record cache", || {
-        fs::read_to_string(&cache).ok().filter(|text| text.contains("9090"))
+        fs::read_to_string(&cache_path).ok().filter(|text| text.contains("9090"))
     });
     cluster.bed.stop(0, Exit::Killed);
     cluster.wait_for_state(1, 0, "dead");
     cluster.run(1, "service update web --backend-rm app-1");
-    assert_eq!(cluster.backends(1), Some([2].into()));
+    assert_eq!(cluster.backends_reached(1), Some([2].into()));
     cluster.run(2, "service update web --backend-add app-1");
 
     cluster.bed.restart(2, Exit::Killed);
@@ -162,17 +162,17 @@ fn hosts_avoid_backends_behind_a_partial_partition() {
     cluster.wait_for_state(1, 2, "alive");
     cluster.wait_for_state(2, 1, "alive");
 
-    cluster.isolate(&[1, 2], "on");
+    cluster.set_isolated(&[1, 2], "on");
     for (host, backends) in [(1, [0, 1]), (2, [0, 2])] {
         wait_until("a backend has no weight", || {
             cluster.run(host, "show services --json").contains("\"weight\": 0")
         });
-        assert_eq!(cluster.backends(host), Some(backends.into()));
+        assert_eq!(cluster.backends_reached(host), Some(backends.into()));
         assert_eq!(member_state(&cluster.bed, host, 3 - host), "suspect");
     }
     cluster.wait_for_backends(0, &[0, 1, 2]);
 
-    cluster.isolate(&[1, 2], "off");
+    cluster.set_isolated(&[1, 2], "off");
     round_trip(&mut stream);
     [1, 2].into_iter().for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
 }
@@ -187,7 +187,7 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
     let reason = format!("no answer over {protocol}: backends avoided");
     for (host, peer) in [(1, 2), (2, 1)] {
         wait_until(&reason, || cluster.peer_problem(host, peer) == reason);
-        assert_eq!(cluster.backends(host), Some([0, host].into()));
+        assert_eq!(cluster.backends_reached(host), Some([0, host].into()));
         assert_eq!(member_state(&cluster.bed, host, peer), "alive");
         let log = cluster.bed.log_of(cluster.bed.host(host));
         assert!(log.contains(&format!("{protocol} tunnel does not answer probes")), "{log}");
@@ -196,7 +196,7 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
     let service = cluster.bed.on(1).row("services", "service", "only").unwrap();
     assert_eq!(service["backends"][0]["weight"], 1, "a service keeps its last backend");
 
-    cluster.bed.host(2).unblock();
+    cluster.bed.host(2).stop_dropping();
     for (host, peer) in [(1, 2), (2, 1)] {
         wait_until("the tunnel works again", || cluster.peer_problem(host, peer).is_null());
         cluster.wait_for_backends(host, &[0, 1, 2]);
@@ -210,25 +210,25 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
 
 #[test]
 fn a_host_without_endpoints_avoids_backends_behind_a_tunnel_that_never_worked() {
-    let cluster = Cluster::form();
+    let cluster = Cluster::form_cluster();
     cluster.block(1, 2, "udp dport 4789");
     cluster.deploy("", 2);
 
     // The blocked tunnel must be detected even though no client has used it.
     wait_until("the tunnel is blocked", || cluster.peer_problem(2, 1).is_string());
-    assert_eq!(cluster.backends(2), Some([0].into()));
+    assert_eq!(cluster.backends_reached(2), Some([0].into()));
     assert!(cluster.peer_problem(2, 0).is_null());
     let report = cluster.bed.on(2).request("POST", "/v1/doctor", "").unwrap();
     let outcomes = [0, 1].map(|peer| &report["paths"][peer]["outcome"]);
     assert_eq!(outcomes, ["full_size", "lost"], "the probes of `heddle doctor`");
-    cluster.bed.host(2).unblock();
+    cluster.bed.host(2).stop_dropping();
     cluster.wait_for_backends(2, &[0, 1]);
 
     // Tunnel liveness probes and their replies must not trigger further probes.
     wait_within("the tunnels are idle", ELECTION_TIMEOUT, || {
-        let before = cluster.run(2, "show peers");
+        let old_peers = cluster.run(2, "show peers");
         thread::sleep(Duration::from_secs(3));
-        cluster.run(2, "show peers") == before
+        cluster.run(2, "show peers") == old_peers
     });
 }
 
@@ -240,7 +240,7 @@ fn assert_survives_short_partition(cluster: &Cluster) {
     cluster.bed.wire().part(&[2]).unwrap();
     cluster.wait_for_state(0, 2, "dead");
     cluster.wait_for_state(2, 0, "dead");
-    assert_eq!(cluster.backends(0), Some([0, 1].into()));
+    assert_eq!(cluster.backends_reached(0), Some([0, 1].into()));
     thread::sleep(Duration::from_secs(6).saturating_sub(started.elapsed()));
     cluster.bed.wire().part(&[]).unwrap();
     streams.iter_mut().for_each(round_trip);

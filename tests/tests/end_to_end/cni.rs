@@ -64,8 +64,8 @@ fn add_check_and_del_manage_the_endpoints_of_containers() {
         bulk_echo(pod_a.netns(), (address(result, family), 80));
     }
 
-    let with_result = merged(config.clone(), json!({ "prevResult": result }));
-    let check = |container: &Container| runtime.run("CHECK", container, &with_result);
+    let check_config = merged(config.clone(), json!({ "prevResult": result }));
+    let check = |container: &Container| runtime.run("CHECK", container, &check_config);
     assert_eq!(check(&pod_b), Ok(Value::Null));
     assert_error(runtime.run("ADD", &pod_b, &config), 4, &["CNI_IFNAME is `eth0`"]);
     assert_eq!(check(&pod_b), Ok(Value::Null), "the failed ADD has changed nothing");
@@ -191,9 +191,9 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     plugin.as_object_mut().unwrap().remove("subnets");
     let tuning = json!({ "type": "tuning", "sysctl": { "net.core.somaxconn": "67" } });
     let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin, tuning] });
-    let mut tool = Cnitool::new(&runtime, list);
+    let mut cnitool = Cnitool::new(&runtime, list);
     let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
-    let result = tool.add(&pod_a, json!({})).unwrap();
+    let result = cnitool.add(&pod_a, json!({})).unwrap();
     assert_eq!(address(&result, 0), "10.68.0.67");
     assert_eq!(result["ips"][0]["gateway"], json!("10.68.0.254"));
     let routes = pod_a.exec("ip route");
@@ -201,14 +201,14 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     assert_contains(&routes, "10.99.0.0/16 via 10.68.0.9");
     assert_eq!(pod_a.exec("cat /proc/sys/net/core/somaxconn"), "67\n");
     serve(pod_a.netns(), 80, 0);
-    tool.add(&pod_b, json!({})).unwrap();
+    cnitool.add(&pod_b, json!({})).unwrap();
     bulk_echo(pod_b.netns(), ("10.68.0.67", 80));
 
     // DEL releases the address in the IPAM plug-in.
     let lease_count = || fs::read_dir(state.path().join("pods")).unwrap().count();
-    let before = lease_count();
-    tool.del(&pod_a).unwrap();
-    assert_eq!(lease_count(), before - 1);
+    let old_leases = lease_count();
+    cnitool.del(&pod_a).unwrap();
+    assert_eq!(lease_count(), old_leases - 1);
     plugin["ipam"]["type"] = "nobody".into();
     assert_error(runtime.run("ADD", &pod_a, &plugin), 7, &["`nobody`"]);
 }
@@ -303,9 +303,9 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     assert_error(&["setup", client.path()], &container("client", ports.clone()), "8080");
     Netns::remove(server.netns_name()).unwrap();
     runtime.run_with(&["setup", client.path()], &container("client", ports)).unwrap();
-    let internal = merged(network.clone(), json!({ "internal": true }));
-    assert_error(&["create"], &internal, "`internal` is false, not true");
-    let late_request = container("late", json!({ "network": internal }));
+    let internal_network = merged(network.clone(), json!({ "internal": true }));
+    assert_error(&["create"], &internal_network, "`internal` is false, not true");
+    let late_request = container("late", json!({ "network": internal_network }));
     assert_error(&["setup", MISSING_NETNS], &late_request, "`internal` is false, not true");
     assert_error(&["create"], &podman_network(&bed, json!({ "mtu": "1300" })), "1400, not 1300");
 }

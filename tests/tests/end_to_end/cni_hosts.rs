@@ -3,7 +3,7 @@
 use tests::prelude::*;
 
 /// The command line that runs the plug-in.
-fn cni(command: &str, container: &str, keys: &str) -> String {
+fn cni_command(command: &str, container: &str, keys: &str) -> String {
     format!(
         "echo '{{\"cniVersion\": \"1.0.0\", \"name\": \"pods\", \"type\": \"heddle\", {keys}}}' | \
          CNI_COMMAND={command} CNI_CONTAINERID={container} CNI_NETNS=/run/netns/{container} \
@@ -27,7 +27,7 @@ fn containers_lease_their_addresses_from_the_lan() {
     // The first container's ADD creates the network. The second ADD finds the network, which by then has a subnet.
     for container in ["a", "b"] {
         host.run(&format!("ip netns add {container}"));
-        let result = host.run(&cni("ADD", container, keys));
+        let result = host.run(&cni_command("ADD", container, keys));
         let address = host
             .run(&format!("ip -n {container} -4 -brief address show eth0 | awk '{{print $3 $4}}'"));
         let address = address.strip_suffix("/24").unwrap();
@@ -38,7 +38,7 @@ fn containers_lease_their_addresses_from_the_lan() {
         host.run(&format!("ip -n {container} route | grep 'default via 192.0.2.1'"));
     }
     for container in ["a", "b"] {
-        host.run(&cni("DEL", container, keys));
+        host.run(&cni_command("DEL", container, keys));
     }
     host.run("! heddle show ports | grep cni-");
 }
@@ -53,16 +53,16 @@ fn containers_are_deleted_on_a_full_disk() {
     let containers: Vec<_> = (0..30).map(|number| format!("c{number}")).collect();
     let add = |container: &&String| {
         host.run(&format!("ip netns add {container}"));
-        host.try_run(&cni("ADD", container, keys)).status.success()
+        host.try_run(&cni_command("ADD", container, keys)).status.success()
     };
-    let fill = || host.run("! cat /dev/zero >> /var/lib/heddle/filler");
+    let fill_disk = || host.run("! cat /dev/zero >> /var/lib/heddle/filler");
     assert_eq!(containers[..3].iter().take_while(add).count(), 3);
-    fill();
+    fill_disk();
     let added_count = 3 + containers[3..].iter().take_while(add).count();
     assert!(added_count < containers.len(), "the disk is not full");
     for container in &containers[..added_count] {
-        fill();
-        host.run(&cni("DEL", container, keys));
+        fill_disk();
+        host.run(&cni_command("DEL", container, keys));
     }
     host.signal("heddle", "KILL");
     host.run("rm /var/lib/heddle/filler");

@@ -16,7 +16,7 @@ fn heddle(bed: &Testbed<Overlay>) -> Value {
     })
 }
 
-fn list(version: &str, plugins: &[Value]) -> Value {
+fn conflist(version: &str, plugins: &[Value]) -> Value {
     json!({ "cniVersion": version, "name": "pods", "plugins": plugins })
 }
 
@@ -52,11 +52,11 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
 fn results_conform_to_every_supported_cni_version() {
     let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let request = json!({ "cniVersion": "67.0.0", "type": "heddle" });
-    let supported = ["0.4.0", "1.0.0", "1.1.0"];
-    let reply = json!({ "cniVersion": "67.0.0", "supportedVersions": supported });
+    let versions = ["0.4.0", "1.0.0", "1.1.0"];
+    let reply = json!({ "cniVersion": "67.0.0", "supportedVersions": versions });
     assert_eq!(runtime.call(&[("CNI_COMMAND", "VERSION")], &request), Ok(reply));
-    for (number, version) in supported.into_iter().enumerate() {
-        let mut tool = Cnitool::new(&runtime, list(version, &[heddle(&bed)]));
+    for (number, version) in versions.into_iter().enumerate() {
+        let mut tool = Cnitool::new(&runtime, conflist(version, &[heddle(&bed)]));
         let container = bed.add_namespace(&format!("speaks-{number}"));
         let result = tool.add(&container, json!({})).unwrap();
         assert_valid_result(&result, version, &container);
@@ -72,7 +72,7 @@ fn results_conform_to_every_supported_cni_version() {
 fn only_declared_capabilities_are_applied() {
     let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let tuning = json!({ "type": "tuning", "capabilities": { "mac": false }, "sysctl": { "net.core.somaxconn": "67" } });
-    let mut tool = Cnitool::new(&runtime, list("1.0.0", &[heddle(&bed), tuning]));
+    let mut tool = Cnitool::new(&runtime, conflist("1.0.0", &[heddle(&bed), tuning]));
     let container = bed.add_namespace("one");
     let runtime_config = json!({
         "ips": ["10.66.0.77/24"],
@@ -95,14 +95,14 @@ fn only_declared_capabilities_are_applied() {
 #[test]
 fn gc_removes_attachments_that_are_not_listed_as_valid() {
     let (mut bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
-    let mut tool = Cnitool::new(&runtime, list("1.1.0", &[heddle(&bed)]));
+    let mut tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle(&bed)]));
     tool.run_for_network("STATUS", None).unwrap();
     let [kept_pod, stale_pod] = ["one", "other"].map(|name| bed.add_namespace(name));
     for container in [&kept_pod, &stale_pod] {
         tool.add(container, json!({})).unwrap();
     }
-    let valid = json!([{ "containerID": kept_pod.netns_name(), "ifname": DEVICE }]);
-    tool.run_for_network("GC", Some(valid)).unwrap();
+    let valid_attachments = json!([{ "containerID": kept_pod.netns_name(), "ifname": DEVICE }]);
+    tool.run_for_network("GC", Some(valid_attachments)).unwrap();
     tool.check(&kept_pod).unwrap();
     assert_error(tool.check(&stale_pod), 100, &["heddle has no endpoint"]);
     // GC without a list of valid attachments, as `cnitool` sends it, fails while attachments exist.
@@ -120,7 +120,7 @@ fn gc_removes_attachments_that_are_not_listed_as_valid() {
 fn errors_have_the_codes_of_the_specification() {
     let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let container = bed.add_namespace("one");
-    let valid_tool = Cnitool::new(&runtime, list("1.1.0", &[heddle(&bed)]));
+    let valid_tool = Cnitool::new(&runtime, conflist("1.1.0", &[heddle(&bed)]));
     let netns = container.path();
     let call = |command: &str, id: &str, netns: &str, device: &str, extra_keys: Value| {
         let config = merged(heddle(&bed), json!({ "cniVersion": "1.1.0", "name": "pods" }));

@@ -44,7 +44,7 @@ fn fuzz(target: &str, count: u64, run: impl Fn(&[u8]) + RefUnwindSafe) {
 /// Mutates a byte, a word or a line of `input`. Word and line mutations usually leave text well-formed.
 fn mutate(input: &mut Vec<u8>, other_input: &[u8], random: &mut Random) {
     let is_word: fn(&u8) -> bool = u8::is_ascii_alphanumeric;
-    let is_line: fn(&u8) -> bool = |&byte| byte != b'\n';
+    let is_line_byte: fn(&u8) -> bool = |&byte| byte != b'\n';
     let offset = random.below(input.len() + 1);
     let other_offset = random.below(other_input.len() + 1);
     let byte = offset..input.len().min(offset + 1);
@@ -58,8 +58,8 @@ fn mutate(input: &mut Vec<u8>, other_input: &[u8], random: &mut Random) {
             other_input[span(other_input, other_offset, is_word)].to_vec(),
         ),
         _ => (
-            span(input, offset, is_line),
-            other_input[span(other_input, other_offset, is_line)].to_vec(),
+            span(input, offset, is_line_byte),
+            other_input[span(other_input, other_offset, is_line_byte)].to_vec(),
         ),
     };
     input.splice(range, bytes);
@@ -67,24 +67,24 @@ fn mutate(input: &mut Vec<u8>, other_input: &[u8], random: &mut Random) {
 
 /// The longest range around `offset` whose bytes all match.
 fn span(bytes: &[u8], offset: usize, matches: fn(&u8) -> bool) -> Range<usize> {
-    let before = bytes[..offset].iter().rev().take_while(|byte| matches(byte)).count();
-    let after = bytes[offset..].iter().take_while(|byte| matches(byte)).count();
-    offset - before..offset + after
+    let left_len = bytes[..offset].iter().rev().take_while(|byte| matches(byte)).count();
+    let right_len = bytes[offset..].iter().take_while(|byte| matches(byte)).count();
+    offset - left_len..offset + right_len
 }
 
 /// Adapts a target that takes text to any bytes.
-fn lossy<T>(run: fn(&str) -> T) -> impl Fn(&[u8]) {
+fn with_lossy_utf8<T>(run: fn(&str) -> T) -> impl Fn(&[u8]) {
     move |bytes| drop(run(&String::from_utf8_lossy(bytes)))
 }
 
 test_cases! {
     mutated_frames_are_handled: fuzz("frame", 10_000, run_frames),
-    mutated_configurations_are_handled: fuzz("config", 30_000, lossy(run_config)),
-    mutated_key_exchange_messages_are_handled: fuzz("message", 20_000, lossy(run_key_exchange)),
+    mutated_configurations_are_handled: fuzz("config", 30_000, with_lossy_utf8(run_config)),
+    mutated_key_exchange_messages_are_handled: fuzz("message", 20_000, with_lossy_utf8(run_key_exchange)),
     mutated_dns_messages_are_handled: fuzz("names", 50_000, run_dns),
     mutated_gossip_datagrams_are_handled: fuzz("datagram", 20_000, run_gossip),
-    mutated_cluster_requests_are_handled: fuzz("request", 10_000, lossy(run_cluster_requests)),
-    mutated_plugin_requests_are_handled: fuzz("door", 30, lossy(run_plugin_requests)),
+    mutated_cluster_requests_are_handled: fuzz("request", 10_000, with_lossy_utf8(run_cluster_requests)),
+    mutated_plugin_requests_are_handled: fuzz("door", 30, with_lossy_utf8(run_plugin_requests)),
 }
 
 fn replay(target: &str, minimum: usize, run: impl Fn(&[u8])) {

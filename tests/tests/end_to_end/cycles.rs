@@ -16,7 +16,7 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let cycles = env_number("HEDDLE_CYCLES", 10);
     let mut bed = Testbed::start(background_plan());
     let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_millis(1));
-    let load = tcp_load(&bed, "c", "d");
+    let background_tcp = tcp_load(&bed, "c", "d");
     let kinds = Kind::ALL.into_iter().zip(101..);
     let transient_ports =
         Vec::from_iter(kinds.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
@@ -29,21 +29,21 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let baseline = stable_resources(|| Resources::of(&mut bed, &containers));
     let mut bpf = BpfObjects::default();
     bpf.record(pid);
-    let (programs, maps) = bpf.remaining();
+    let (programs, maps) = bpf.loaded_counts();
     let memory = Memory::of(pid);
     add_and_remove(&bed, &transient_ports, cycles, || bpf.record(pid));
     assert!(bpf.programs.len() > programs && bpf.maps.len() > maps, "{bpf:?}");
-    let growth = Memory::of(pid).anonymous.saturating_sub(memory.anonymous);
+    let growth = Memory::of(pid).anon_bytes.saturating_sub(memory.anon_bytes);
     println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
     assert!(growth < MAX_GROWTH_BYTES, "{growth} bytes more than {memory:?}");
     // The kernel frees sockets and programs only after a grace period. One matching sample is enough: a later one can include the temporary
     // socket of a periodic check.
     wait_for_eq("the resources are freed", &baseline, || Resources::of(&mut bed, &containers));
     wait_until("the BPF programs and maps are freed", || {
-        let counts = bpf.remaining();
-        counts.0 <= programs && counts.1 <= maps
+        let bpf_counts = bpf.loaded_counts();
+        bpf_counts.0 <= programs && bpf_counts.1 <= maps
     });
-    let (arrivals, tcp_bytes) = (flow.stop(), load.stop().iter().sum::<u64>());
+    let (arrivals, tcp_bytes) = (flow.stop(), background_tcp.stop().iter().sum::<u64>());
     println!("figure: {} datagrams passed while {} MB of TCP did", arrivals.sent, tcp_bytes >> 20);
     arrivals.assert_no_loss();
     assert!(tcp_bytes > 1 << 20);
@@ -67,7 +67,7 @@ impl TransientPort {
     fn new(bed: &Testbed, kind: Kind, host: u8) -> Self {
         let (name, address) = (format!("guest{host}"), [10, 200, 1, host].into());
         let container = bed.add_namespace(&name);
-        if kind.is_existing() {
+        if kind.is_precreated() {
             add_port_veth(bed.host(), &name, &container, &[address]);
         }
         Self { kind, name, container, address }
@@ -77,10 +77,10 @@ impl TransientPort {
         let (kind, address) = (self.kind.config_name(), [format!("{}/24", self.address)]);
         let mut body =
             json!({ "network": "web", "name": self.name, "kind": kind, "address": address });
-        if let Some(io) = self.kind.io() {
+        if let Some(io) = self.kind.io_mode() {
             body["io"] = io.into();
         }
-        if self.kind.is_existing() {
+        if self.kind.is_precreated() {
             body["device"] = host_device(&self.name).into();
             body["mac"] = container_mac(&self.name).to_string().into();
         } else {

@@ -91,17 +91,17 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
     let mut bed = Testbed::start(plan(kind));
     let (netns, switch_end) = switch_end(&bed, kind);
     // The host would reply at this address if frames reached its stack.
-    let host = Plan::address_of(1, 201, Family::V4);
-    netns.with_netlink(|netlink| netlink.add_address(switch_end.index, (host, 24)));
+    let host_ip = Plan::address_of(1, 201, Family::V4);
+    netns.with_netlink(|netlink| netlink.add_address(switch_end.index, (host_ip, 24)));
     for is_released in [true, false] {
-        let pings = ping_continuously(&bed, host);
+        let pings = ping_continuously(&bed, host_ip);
         bed.stop(Exit::Killed);
-        let foreign_socket = ForeignSocket::take(&netns, switch_end.index);
+        let foreign_socket = ForeignSocket::bind_queue(&netns, switch_end.index);
         bed.launch();
         wait_until("the port is waiting", || port_problem(&bed).contains("queue 0"));
         let lost_pings = || pings.count(|has_reply| !has_reply);
-        let before = lost_pings();
-        wait_until("heddle has had time to retry", || lost_pings() > before + 6);
+        let old_losses = lost_pings();
+        wait_until("heddle has had time to retry", || lost_pings() > old_losses + 6);
         assert_eq!(bed.port("b").state, State::Waiting);
         if is_released {
             foreign_socket.release();
@@ -110,7 +110,7 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
         } else {
             assert!(!pings.stop().contains(&true), "the host has replied");
             bed.run("stop --detach");
-            let pings = ping_continuously(&bed, host);
+            let pings = ping_continuously(&bed, host_ip);
             wait_until("the host has its device back", || pings.count(|has_reply| *has_reply) > 0);
             pings.stop();
             foreign_socket.release();
@@ -167,8 +167,8 @@ fn newly_enabled_device_queues_are_served() {
         let mut bed = Testbed::start(plan(kind));
         let (netns, switch_end) = switch_end(&bed, kind);
         let mut reopen_count = 0;
-        let counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
-        for &queues in counts {
+        let queue_counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
+        for &queues in queue_counts {
             // A veth with XDP needs at least as many receive queues as its peer has transmit queues.
             let ends = [(&netns, &*switch_end.name), (bed.netns("b"), DEVICE)];
             let is_increase =
@@ -184,8 +184,8 @@ fn newly_enabled_device_queues_are_served() {
             // Both ends briefly lose their carrier, which can drop an ARP request.
             wait_for_traffic(&bed);
             // Uses 17 flows, so that some of them hash to the last queue.
-            let lost = [(); 17].map(|()| bed.ping("b", "a", Family::V4).lost());
-            assert_eq!(lost, [0; 17], "{kind:?}, {queues}");
+            let lost_pings = [(); 17].map(|()| bed.ping("b", "a", Family::V4).lost());
+            assert_eq!(lost_pings, [0; 17], "{kind:?}, {queues}");
         }
         assert_idle(&mut bed, kind, reopen_count);
         assert_eq!(bed.upgrade(&[]).unwrap()["anew"], json!([]), "{kind:?}");
@@ -208,14 +208,14 @@ struct ForeignSocket {
 }
 
 impl ForeignSocket {
-    fn take(netns: &Netns, device: u32) -> Self {
+    fn bind_queue(netns: &Netns, device: u32) -> Self {
         let pool = Arena::create(Geometry { small: 257, runs: 1, owners: 1 }).unwrap().remove(0);
-        let ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
+        let umem_frames = Arc::new(Ledger::new(Arc::clone(pool.arena())));
         let queue = Queue { device, number: 0 };
         let settings = Settings { port: PortId(0), queue, frames: 1, peer: Peer::Wire };
         // The kernel closes heddle's socket some time after the process has exited.
         let socket = eventually("the queue is free", || {
-            netns.run(|| AfXdp::open_native(&ledger, &[settings])).unwrap().ok()
+            netns.run(|| AfXdp::open_native(&umem_frames, &[settings])).unwrap().ok()
         });
         Self { socket: { socket }.remove(0), pool }
     }
@@ -235,7 +235,7 @@ fn ping_continuously(bed: &Testbed, host: IpAddr) -> Repeater<bool> {
 
 /// The namespace and the link of heddle's end of the device of port `b`.
 fn switch_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
-    let netns = match kind.is_existing() {
+    let netns = match kind.is_precreated() {
         true => bed.host().reopen(),
         false => Netns::open(bed.host().own_netns()).unwrap(),
     };
@@ -270,16 +270,16 @@ fn wait_for_new_device(bed: &mut Testbed) {
 /// Asserts that heddle has reopened the device `reopen_count` times and is now idle: its own changes to devices trigger
 /// no further work.
 fn assert_idle(bed: &mut Testbed, kind: Kind, reopen_count: usize) {
-    const WINDOW: Duration = Duration::from_secs(1);
+    const IDLE_PERIOD: Duration = Duration::from_secs(1);
     let log = eventually("the log reports the reopened device", || {
         Some(bed.log()).filter(|log| log.matches(AVAILABLE_MESSAGE).count() >= reopen_count)
     });
     assert_eq!(log.matches(AVAILABLE_MESSAGE).count(), reopen_count, "{kind:?}: {log}");
     let pid = bed.switch().pid();
-    let cpu = cpu_time(pid).unwrap();
-    thread::sleep(WINDOW);
-    let cpu = cpu_time(pid).unwrap() - cpu;
-    assert!(cpu < WINDOW / 20, "{kind:?}: {cpu:?} of {WINDOW:?}");
+    let cpu_before = cpu_time(pid).unwrap();
+    thread::sleep(IDLE_PERIOD);
+    let cpu_used = cpu_time(pid).unwrap() - cpu_before;
+    assert!(cpu_used < IDLE_PERIOD / 20, "{kind:?}: {cpu_used:?} of {IDLE_PERIOD:?}");
     assert_eq!(bed.log(), log, "{kind:?}");
 }
 

@@ -32,7 +32,7 @@ fn check_lifecycle(port: &str) {
         engine.error_of(&format!("network create -d {} -o colour=red bad", engine.driver()));
     assert_contains(&error, "heddle has no option `colour`");
     engine.container("client", "web", &[], &SLEEP);
-    engine.server("server", "web", &["--ip", "10.66.0.77"]);
+    engine.run_server("server", "web", &["--ip", "10.66.0.77"]);
     download(&engine, "client", "server");
     let mut ports = bed.on(0).ports();
     ports.retain(|row| row.name.starts_with("docker-"));
@@ -43,7 +43,7 @@ fn check_lifecycle(port: &str) {
 
     // A released address can be reused at once.
     engine.run("restart --time 0 server");
-    engine.wait_until_served("server");
+    engine.wait_for_http("server");
     download(&engine, "client", "server");
     engine.run("network disconnect web server");
     engine.run("network connect --ip 10.66.0.77 web server");
@@ -94,7 +94,7 @@ fn check_lifecycle(port: &str) {
 }
 
 /// An ordinary Compose file. `DRIVER` is replaced by the driver's name on this host.
-const COMPOSE: &str = r#"
+const COMPOSE_FILE: &str = r#"
 version: "3"
 services:
   server:
@@ -125,11 +125,11 @@ fn compose_files_work_unmodified() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let engine = Engine::start(&bed, 0);
     let file = bed.directory().join("compose.yaml");
-    fs::write(&file, COMPOSE.replace("DRIVER", &engine.driver())).unwrap();
+    fs::write(&file, COMPOSE_FILE.replace("DRIVER", &engine.driver())).unwrap();
     let compose =
-        |words: &str| stdout_of(engine.compose().arg("--file").arg(&file).args(words.words()));
+        |words: &str| stdout_of(engine.compose().arg("--file").arg(&file).args(words.to_args()));
     compose("--project-name demo up --detach");
-    engine.wait_until_served("server");
+    engine.wait_for_http("server");
     download(&engine, "client", "server");
     let address = engine.run("exec client ip addr show eth0");
     assert_contains_all(&address, &["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"]);
@@ -141,12 +141,12 @@ fn compose_files_work_unmodified() {
 #[test]
 fn a_published_port_forwards_to_its_container() {
     // The daemon serves the plugin socket itself.
-    let socket = "docker = \"/run/docker/plugins/heddle-test-0.sock\"\n";
-    let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1).with_host(socket));
+    let socket_setting = "docker = \"/run/docker/plugins/heddle-test-0.sock\"\n";
+    let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1).with_host(socket_setting));
     let mut engine = Engine::start(&bed, 0);
     engine.create_network("web");
     let ports = ["--publish", "8080:80", "--publish", "8081-8089:80", "--publish", "8053:53/udp"];
-    engine.server("server", "web", &ports);
+    engine.run_server("server", "web", &ports);
     let outside = bed.host(1).netns();
     serve(&engine.netns("server"), 53, 67);
 
@@ -166,7 +166,7 @@ fn a_published_port_forwards_to_its_container() {
     engine.launch(&bed);
     download(8080);
     engine.run("rm --force server");
-    engine.server("next", "web", &ports);
+    engine.run_server("next", "web", &ports);
     [8080, 8081].into_iter().for_each(download);
 }
 
@@ -253,21 +253,21 @@ fn address_flags_work_with_both_ipam_drivers() {
                  --ip-range 10.66.0.64/26 --gateway 10.66.0.65 --aux-address printer=10.66.0.66";
     let heddle_ipam =
         format!("--ipam-driver {driver} --ipam-opt name=own --ipam-opt driver=bridge");
-    let keys = "--ipam-opt subnets=10.66.0.0/24,10.67.0.0/24,fd00:66::/64 --ipam-opt ip_range=10.66.0.64/26 \
+    let ipam_options = "--ipam-opt subnets=10.66.0.0/24,10.67.0.0/24,fd00:66::/64 --ipam-opt ip_range=10.66.0.64/26 \
                 --ipam-opt gateway=10.66.0.65 --ipam-opt reserved=printer=10.66.0.66";
     let create = |extra: &str| format!("network create --driver {driver} {flags} {extra} web");
     for (key, value, new_value) in
         [("ip_range", ".64/26", ".0/25"), ("gateway", ".65", ".1"), ("reserved", ".0.66", ".0.9")]
     {
-        let keys = keys.replace(value, new_value);
-        let error = engine.error_of(&create(&format!("{heddle_ipam} {keys}")));
+        let ipam_options = ipam_options.replace(value, new_value);
+        let error = engine.error_of(&create(&format!("{heddle_ipam} {ipam_options}")));
         assert!(error.contains(&format!("--ipam-opt {key}=")), "{error}");
     }
-    for ipam in [String::new(), format!("{heddle_ipam} {keys}")] {
+    for ipam in [String::new(), format!("{heddle_ipam} {ipam_options}")] {
         engine.run(&create(&ipam));
-        engine.server("server", "web", &"--ip 10.67.0.77 --ip6 fd00:66::77".words());
-        let device = engine.run("exec server ip addr show eth0");
-        assert_contains_all(&device, &["10.67.0.77/24", "fd00:66::77/64"]);
+        engine.run_server("server", "web", &"--ip 10.67.0.77 --ip6 fd00:66::77".to_args());
+        let ip_output = engine.run("exec server ip addr show eth0");
+        assert_contains_all(&ip_output, &["10.67.0.77/24", "fd00:66::77/64"]);
         engine.container("client", "web", &["--ip", "10.66.0.67"], &SLEEP);
         assert_contains(&engine.run("exec client ip route"), "default via 10.66.0.65");
         serve(&engine.netns("server"), 81, 67);
@@ -277,11 +277,11 @@ fn address_flags_work_with_both_ipam_drivers() {
         engine.container("any", "web", &[], &SLEEP);
         let assigned_ip = engine.address_of("any");
         // The engine may allocate from either subnet first.
-        let is_free = matches!(
+        let is_allocatable = matches!(
             assigned_ip.parse::<Ipv4Addr>().unwrap().octets(),
             [10, 66, 0, 64 | 68..128] | [10, 67, 0, _]
         );
-        assert!(is_free, "{assigned_ip}");
+        assert!(is_allocatable, "{assigned_ip}");
         engine.run("rm --force server client any");
         engine.run("network rm web");
     }
@@ -295,7 +295,7 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
         .exec(&format!("ip link add lan0 up type veth peer wire netns {}", lan.netns_name()));
     lan.change_link("wire", |netlink, index| netlink.set_up(index));
     let router = "10.66.0.254";
-    assign(&lan, "wire", &[router.parse().unwrap()]);
+    add_addresses(&lan, "wire", &[router.parse().unwrap()]);
     serve(lan.netns(), 80, 67);
     let engine = Engine::start(&bed, 0);
     let driver = engine.driver();
@@ -364,9 +364,9 @@ fn fifty_containers_are_started_and_removed_concurrently() {
     let engine = Engine::start_with_proxy(&bed, 0);
     engine.create_network("--ipv6 --subnet 10.66.0.0/24 --subnet fd00:66::/64 web");
     let names: Vec<String> = (0..CONTAINERS).map(|number| format!("app-{number}")).collect();
-    let run = "run --detach --network web --name";
+    let run_prefix = "run --detach --network web --name";
     engine.proxy().take_completed();
-    concurrently(&names, |name| engine.run(&format!("{run} {name} busybox sleep 3600")));
+    concurrently(&names, |name| engine.run(&format!("{run_prefix} {name} busybox sleep 3600")));
     let mut calls = engine.proxy().take_completed();
     calls.sort();
     let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].duration);

@@ -20,7 +20,7 @@ fn start() -> Testbed<Lan<2>> {
 }
 
 /// The routes of the container `web`, and the source address that the server sees for each pair of client and URL.
-fn observe(host: &Machine, requests: &[(&str, &str)]) -> String {
+fn probe_report(host: &Machine, requests: &[(&str, &str)]) -> String {
     host.retry("docker exec web wget -qO- 127.0.0.1");
     let mut report = host.run("docker exec web ip route | sed 's/ *$//'");
     for (client, url) in requests {
@@ -75,7 +75,7 @@ fn observe_bridge_with_lan_host(host: &Machine, driver: &str, router: &str) -> S
         ("", "192.168.57.1"),
         ("", "192.168.57.32"),
     ];
-    let report = observe(host, &requests);
+    let report = probe_report(host, &requests);
     if router.is_empty() {
         host.run(&format!("{LAN_HOST} timeout 10 busybox wget -qO- 192.168.57.11:8080"));
     }
@@ -92,7 +92,7 @@ fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
             "docker network create -d {driver} --subnet=192.168.57.0/24 --gateway=192.168.57.1 -o parent=eth2 lan && \
              ip -n lan neighbour flush all && docker run -d --name web --network lan web"
         ));
-        let report = observe(host, &[(LAN_HOST, "192.168.57.2"), (CONTAINER, "192.168.57.1")]);
+        let report = probe_report(host, &[(LAN_HOST, "192.168.57.2"), (CONTAINER, "192.168.57.1")]);
         host.run("docker rm --force web && docker network rm lan");
         report
     });
@@ -114,7 +114,7 @@ fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
     );
     for (vlan, network, mac_of) in [(10, "mcvlan10", CONTAINER), (20, "ipvlan20", "")] {
         host.run(&format!("docker run -d --name web --network {network} web"));
-        assert!(observe(host, &[]).contains(&format!("default via 10.1.{vlan}.1 dev eth0")));
+        assert!(probe_report(host, &[]).contains(&format!("default via 10.1.{vlan}.1 dev eth0")));
         let report =
             peer.run(&format!("ip netns exec r{vlan} timeout 10 busybox wget -qO- 10.1.{vlan}.2"));
         assert!(report.ends_with(&format!(" 10.1.{vlan}.1")), "{report}");

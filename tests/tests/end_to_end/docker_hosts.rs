@@ -7,7 +7,7 @@ use super::tutorial::{run_section, section};
 const HEADING: &str = "With Compose";
 const INSTALL_COMPOSE: &str = "mkdir -p ~/.docker/cli-plugins && \
     { ! command -v docker-compose || ln -s $(command -v docker-compose) ~/.docker/cli-plugins; }";
-const CREATE: &str = "docker network create -d heddle --opt encrypted";
+const CREATE_NETWORK: &str = "docker network create -d heddle --opt encrypted";
 
 #[test]
 fn two_engines_share_networks_names_and_services() {
@@ -18,8 +18,8 @@ fn two_engines_share_networks_names_and_services() {
         host.run(&format!("docker tag web busybox && {INSTALL_COMPOSE}"));
         host.run(&format!("cat > /tmp/shop.yaml <<'END'\n{}END", file.unwrap()));
     });
-    let commands: usize = run_section(&bed.hosts, HEADING).iter().sum();
-    assert!(commands > 10, "{commands}");
+    let command_count: usize = run_section(&bed.hosts, HEADING).iter().sum();
+    assert!(command_count > 10, "{command_count}");
     check_shared_network(&bed.hosts);
     check_separate_networks(&bed.hosts);
     check_docker_port(&bed.hosts[0]);
@@ -27,7 +27,9 @@ fn two_engines_share_networks_names_and_services() {
 
 fn check_shared_network([first, second]: &[Machine; 2]) {
     let create = |host: &Machine, range| {
-        host.run(&format!("{CREATE} --subnet 10.72.0.0/24 --ip-range 10.72.0.{range}/25 net"))
+        host.run(&format!(
+            "{CREATE_NETWORK} --subnet 10.72.0.0/24 --ip-range 10.72.0.{range}/25 net"
+        ))
     };
     let run = "docker run -d --network net --dns 10.72.0.1";
     create(first, 0);
@@ -51,8 +53,8 @@ fn check_shared_network([first, second]: &[Machine; 2]) {
     for (label, count) in [("example.org/version=1.2", 1), ("app=web", 2)] {
         first.run(&format!("heddle service update front --drain 1s --backend {label}"));
         for (host, client) in [(first, "uno"), (second, "two")] {
-            let servers = servers.replace("two", client);
-            host.retry(&format!("{servers} | sort -u | wc -l | grep -x {count}"));
+            let fetch_loop = servers.replace("two", client);
+            host.retry(&format!("{fetch_loop} | sort -u | wc -l | grep -x {count}"));
         }
     }
     first.run("heddle service drain front app=web && heddle service activate front app=web");
@@ -88,8 +90,8 @@ fn check_names_in_diagnostics(host: &Machine) {
 fn check_separate_networks(hosts: &[Machine; 2]) {
     for (number, host) in hosts.iter().enumerate() {
         let range = format!("--ip-range 10.73.0.{}/25", number * 128);
-        host.run(&format!("{CREATE} --subnet 10.73.0.0/24 {range} net-{number}"));
-        host.run(&format!("{CREATE} --subnet 10.74.0.0/24 whole"));
+        host.run(&format!("{CREATE_NETWORK} --subnet 10.73.0.0/24 {range} net-{number}"));
+        host.run(&format!("{CREATE_NETWORK} --subnet 10.74.0.0/24 whole"));
     }
     for subnet in ["10.73.0.0/24", "10.74.0.0/24"] {
         let advice = format!("'docker network create -d heddle --subnet {subnet} --ip-range'");

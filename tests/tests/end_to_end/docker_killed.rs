@@ -30,8 +30,8 @@ fn run_step(engine: &Engine, step: &Step) {
         // The killed engine may already have completed the command.
         let is_done =
             ["No such", "not found", "already exists"].iter().any(|text| error.contains(text));
-        let is_dead = ["Cannot connect", "EOF"].iter().any(|text| error.contains(text));
-        if is_dead {
+        let is_engine_dead = ["Cannot connect", "EOF"].iter().any(|text| error.contains(text));
+        if is_engine_dead {
             return;
         }
         assert!(is_done, "{command}: {error}");
@@ -64,17 +64,17 @@ fn kill_during_each_call(
     step: &Step,
     undo: &Step,
 ) -> usize {
-    let before = docker_objects(bed);
+    let old_objects = docker_objects(bed);
     run_step(engine, step);
-    let after = docker_objects(bed);
-    assert_ne!(before, after);
+    let new_objects = docker_objects(bed);
+    assert_ne!(old_objects, new_objects);
     run_step(engine, undo);
     let mut kills = 0;
     // The short test variant uses one kill point per plugin call; the full variant uses all of them.
     for round in 0..short_or_full(1, KILL_POINTS.len()) {
         for calls in 0.. {
-            let point = KILL_POINTS[(round + calls) % KILL_POINTS.len()];
-            engine.schedule_kill(calls, point);
+            let kill_point = KILL_POINTS[(round + calls) % KILL_POINTS.len()];
+            engine.schedule_kill(calls, kill_point);
             run_step(engine, step);
             let has_survived = engine.proxy().cancel_kill();
             let last_call = engine.proxy().take_completed().pop().map(|call| call.method);
@@ -83,10 +83,10 @@ fn kill_during_each_call(
                 run_step(engine, step);
                 kills += 1;
             }
-            let case = format!("{point:?} what follows {last_call:?} of {step:?}");
-            wait_for_eq(&case, &after, || docker_objects(bed));
+            let case = format!("{kill_point:?} what follows {last_call:?} of {step:?}");
+            wait_for_eq(&case, &new_objects, || docker_objects(bed));
             run_step(engine, undo);
-            wait_for_eq(&format!("{case}, and back"), &before, || docker_objects(bed));
+            wait_for_eq(&format!("{case}, and back"), &old_objects, || docker_objects(bed));
             if has_survived {
                 break;
             }
@@ -100,7 +100,7 @@ fn a_network_that_a_killed_engine_has_not_stored_is_removed() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let mut engine = Engine::start_with_proxy(&bed, 0);
     engine.create_network("--subnet 10.65.0.0/24 kept");
-    let before = docker_objects(&bed);
+    let old_objects = docker_objects(&bed);
     for step in CREATE_NETWORKS.chunks(1) {
         // The step runs twice, so that the counted run does not include the engine's plugin activation calls.
         let [_, earlier_calls] = [(); 2].map(|()| {
@@ -113,9 +113,9 @@ fn a_network_that_a_killed_engine_has_not_stored_is_removed() {
         engine.schedule_kill(earlier_calls, KillPoint::After);
         run_step(&engine, step);
         assert!(!engine.proxy().cancel_kill());
-        assert_ne!(docker_objects(&bed), before);
+        assert_ne!(docker_objects(&bed), old_objects);
         engine.launch(&bed);
-        wait_for_eq("the network is removed", &before, || docker_objects(&bed));
+        wait_for_eq("the network is removed", &old_objects, || docker_objects(&bed));
     }
 }
 
@@ -123,7 +123,7 @@ fn a_network_that_a_killed_engine_has_not_stored_is_removed() {
 fn state_stays_consistent_if_docker_is_killed_during_any_plugin_call() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let mut engine = Engine::start_with_proxy(&bed, 0);
-    let initial = docker_objects(&bed);
+    let initial_objects = docker_objects(&bed);
     let mut kills = kill_during_each_call(&bed, &mut engine, CREATE_NETWORKS, REMOVE_NETWORKS);
     run_step(&engine, CREATE_NETWORKS);
     kills += kill_during_each_call(&bed, &mut engine, RUN_CONTAINER, REMOVE_CONTAINER);
@@ -132,6 +132,6 @@ fn state_stays_consistent_if_docker_is_killed_during_any_plugin_call() {
     run_step(&engine, REMOVE_CONTAINER);
     kills += kill_during_each_call(&bed, &mut engine, REMOVE_NETWORKS, CREATE_NETWORKS);
     run_step(&engine, REMOVE_NETWORKS);
-    assert_eq!(docker_objects(&bed), initial);
+    assert_eq!(docker_objects(&bed), initial_objects);
     println!("figure: {kills} engines were killed in the middle of a call");
 }

@@ -3,7 +3,7 @@
 use tests::prelude::*;
 
 const OPTION_PREFIX: &str = "--opt com.docker.network";
-const ADDRESSES: &str =
+const ADDRESS_FLAGS: &str =
     "--subnet=192.168.57.0/24 --ip-range=192.168.57.32/28 --gateway=192.168.57.11";
 
 #[test]
@@ -49,12 +49,12 @@ fn check_ignored_default_gateway(engine: &Engine) {
 /// The routes, addresses and MTU of a container, and the host addresses of its published port.
 fn observe_container(bed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> String {
     engine.run(&format!(
-        "network create --driver {driver} {ADDRESSES} \
+        "network create --driver {driver} {ADDRESS_FLAGS} \
          {OPTION_PREFIX}.driver.mtu=1400 {OPTION_PREFIX}.container_iface_prefix=lan \
          {OPTION_PREFIX}.bridge.host_binding_ipv4=127.0.0.2 {OPTION_PREFIX}.bridge.enable_icc=true \
          {OPTION_PREFIX}.bridge.enable_ip_masquerade=true own"
     ));
-    engine.server("server", "own", &["--publish", "8080:80"]);
+    engine.run_server("server", "own", &["--publish", "8080:80"]);
     let host = bed.host(0).netns();
     eventually("the port is published", || connect(host, ("127.0.0.2", 8080)).ok());
     let listens_on_other_addresses = connect(host, ("127.0.0.1", 8080)).is_ok();
@@ -66,8 +66,8 @@ fn observe_container(bed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> S
 }
 
 fn routes_with_a_router(engine: &Engine, driver: &str) -> String {
-    let router = "--aux-address DefaultGatewayIPv4=192.168.57.1";
-    engine.run(&format!("network create --driver {driver} {ADDRESSES} {router} own"));
+    let gateway_flag = "--aux-address DefaultGatewayIPv4=192.168.57.1";
+    engine.run(&format!("network create --driver {driver} {ADDRESS_FLAGS} {gateway_flag} own"));
     let routes = engine.run("run --rm --network own busybox ip route");
     engine.run("network rm own");
     routes

@@ -8,7 +8,7 @@ use Status::{Failed, Ok as Passed, Skipped, Warning};
 
 use super::cluster::form_cluster;
 
-const RESOLVER: &str = "nameserver 127.0.0.53\n";
+const RESOLV_CONF: &str = "nameserver 127.0.0.53\n";
 const AS_NOBODY: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups";
 const OWN_FIREWALL_AND_SERVICE: &str = r#"
 [outside]
@@ -52,7 +52,7 @@ struct DoctorSetup {
     program: PathBuf,
     /// A wrapper command, such as `setpriv`, that is put before `heddle` on the command line.
     prefix: &'static str,
-    has_file: bool,
+    uses_config: bool,
 }
 
 impl DoctorSetup {
@@ -64,8 +64,8 @@ impl DoctorSetup {
             Some(response)
         });
         let directory = tempfile::tempdir().unwrap();
-        let setup = Self { bed, directory, program: heddle(), prefix: "", has_file: true };
-        setup.write("resolv.conf", RESOLVER);
+        let setup = Self { bed, directory, program: heddle(), prefix: "", uses_config: true };
+        setup.write("resolv.conf", RESOLV_CONF);
         setup.write("heddle.toml", &setup.bed.configuration(0));
         setup
     }
@@ -84,11 +84,11 @@ impl DoctorSetup {
     fn doctor(&self) -> Report {
         let (prefix, program) = (self.prefix, self.program.display());
         let api = self.bed.api(0).display();
-        let file = if self.has_file { "--config heddle.toml" } else { "" };
+        let config_flag = if self.uses_config { "--config heddle.toml" } else { "" };
         let output = self.shell(&format!(
             "mount --bind resolv.conf /etc/resolv.conf
              [ ! -d /etc/heddle ] || mount -t tmpfs none /etc/heddle
-             exec {prefix} {program} --api {api} doctor --json {file}"
+             exec {prefix} {program} --api {api} doctor --json {config_flag}"
         ));
         let errors = String::from_utf8_lossy(&output.stderr);
         let report: Report = serde_json::from_slice(&output.stdout).expect(&errors);
@@ -149,10 +149,10 @@ fn a_healthy_host_passes_with_and_without_a_daemon_and_is_not_changed() {
     setup.wait_for(&[&common_checks[..], &[("esp host-2", Passed)]].concat());
     setup.bed.stop(0, Exit::Stopped);
     let state = "nft -s list ruleset; ip -o link | cut -d: -f2; cat /proc/sys/net/ipv4/ip_forward";
-    let before = setup.shell(state);
+    let old_state = setup.shell(state);
     setup.wait_for(&[&common_checks[..], &[("esp host-2", Skipped)]].concat());
-    assert_eq!(setup.shell(state), before);
-    setup.has_file = false;
+    assert_eq!(setup.shell(state), old_state);
+    setup.uses_config = false;
     setup.wait_for(&[("config /etc/heddle/heddle.toml", Skipped), ("kernel tun", Passed)]);
 }
 
@@ -177,7 +177,7 @@ fn blocked_vxlan_in_either_direction_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]));
     setup.bed.host(0).block("input", "udp dport 4789");
     setup.wait_for(&[("vxlan host-2", Failed), ("firewall udp/4789", Failed)]);
-    setup.bed.host(0).unblock();
+    setup.bed.host(0).stop_dropping();
     setup.bed.host(1).block("input", "udp dport 4789");
     setup.detach();
     setup.wait_for(&[("vxlan host-2", Failed), ("mtu host-2", Passed)]);
@@ -261,7 +261,10 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     let _listener = setup.bed.host(0).listen("127.0.0.1:8080");
     setup.bed.host(0).exec("ip address add 10.200.1.193/32 dev underlay");
     setup.bed.host(0).exec("iptables -P FORWARD DROP");
-    setup.write("resolv.conf", &format!("nameserver nonsense\nnameserver 127.0.0.54\n{RESOLVER}"));
+    setup.write(
+        "resolv.conf",
+        &format!("nameserver nonsense\nnameserver 127.0.0.54\n{RESOLV_CONF}"),
+    );
     let expected = [
         ("port tcp/8080", Failed),
         ("subnets web", Failed),
@@ -278,12 +281,12 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
 
     // Checks further misconfigurations with the daemon stopped, so that `doctor` reads only the configuration file.
     setup.bed.stop(0, Exit::Stopped);
-    setup.write("resolv.conf", &format!("{RESOLVER}nameserver 127.0.0.54\n"));
+    setup.write("resolv.conf", &format!("{RESOLV_CONF}nameserver 127.0.0.54\n"));
     setup.bed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");
     setup.bed.host(0).block("input", "tcp dport { 8080 , 49151 }");
-    let file = setup.bed.configuration(0);
+    let config = setup.bed.configuration(0);
     let configure =
-        |settings| setup.write("heddle.toml", &file.replace("firewall = \"own\"", settings));
+        |settings| setup.write("heddle.toml", &config.replace("firewall = \"own\"", settings));
     let common_checks = [
         ("port tcp/8080", Failed),
         ("firewall 10.200.1.0/24", Failed),

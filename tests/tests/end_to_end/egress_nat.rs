@@ -5,15 +5,15 @@ use perf::lab::traffic::http::{Clients, Server};
 use tests::prelude::*;
 
 /// The addresses on the link between the host and the outside host, which has no route to any container network.
-const HOST: [&str; 2] = ["192.0.2.1", "2001:db8:67::1"];
-const OUTSIDE: [&str; 2] = ["192.0.2.2", "2001:db8:67::2"];
+const HOST_IPS: [&str; 2] = ["192.0.2.1", "2001:db8:67::1"];
+const OUTSIDE_IPS: [&str; 2] = ["192.0.2.2", "2001:db8:67::2"];
 const PORT: u16 = 6767;
 
 /// Starts heddle, and an echo server on the outside host.
 fn start(plan: Plan) -> (Testbed, Container) {
     let mut bed = Testbed::prepare(plan);
-    let remote = bed.add_lan(1500, &OUTSIDE.map(ip));
-    assign(bed.host(), NIC, &HOST.map(ip));
+    let remote = bed.add_lan(1500, &OUTSIDE_IPS.map(ip));
+    add_addresses(bed.host(), NIC, &HOST_IPS.map(ip));
     bed.launch_and_wait();
     echo::serve(remote.netns(), PORT, 67);
     (bed, remote)
@@ -31,7 +31,7 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
     let duplicate_ips = Plan::addresses_of(1, 2);
     let same_address_container =
         bed.add_endpoint("twin", "t", json!({ "kind": "tap", "address": duplicate_ips }));
-    for (host_ip, address) in HOST.into_iter().zip(OUTSIDE) {
+    for (host_ip, address) in HOST_IPS.into_iter().zip(OUTSIDE_IPS) {
         for container in [bed.container("a"), bed.container("b"), &same_address_container] {
             // IPv6 addresses on the path are tentative at first.
             container.wait_for_ping(ip(address));
@@ -70,7 +70,7 @@ pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [source, addr
 #[test]
 fn snat_port_reuse_fails_no_connection_to_one_server() {
     let (bed, remote) = start(Plan::pair(""));
-    for (host_ip, address) in HOST.into_iter().zip(OUTSIDE) {
+    for (host_ip, address) in HOST_IPS.into_iter().zip(OUTSIDE_IPS) {
         bed.container("a").wait_for_ping(ip(address));
         exhaust_source_ports(bed.netns("a"), remote.netns(), [ip(host_ip), ip(address)]);
     }
@@ -80,9 +80,9 @@ fn snat_port_reuse_fails_no_connection_to_one_server() {
 fn internal_networks_have_no_egress() {
     let plan = Plan::new().network("web", "").port("a", "").network("db", "internal = true");
     let (mut bed, _remote) = start(plan.port("d", ""));
-    bed.container("a").wait_for_ping(ip(OUTSIDE[0]));
+    bed.container("a").wait_for_ping(ip(OUTSIDE_IPS[0]));
     // The endpoints of an internal network have no default route. If they add one, the gateway drops the packets.
-    for (family, address) in Family::BOTH.into_iter().zip(OUTSIDE) {
+    for (family, address) in Family::BOTH.into_iter().zip(OUTSIDE_IPS) {
         let gateway = bed.plan().gateway(2, family);
         bed.netns("d").change_link(DEVICE, |link, index| link.add_default_route(gateway, index));
         assert!(bed.netns("d").ping(ip(address), 1, 56).lost() > 0);
@@ -118,23 +118,23 @@ fn a_second_network_does_not_replace_the_default_route() {
     create_bridge(&bed, "second", &["10.201.1.0/24"]);
     let container = bed.container("a");
     let next_hop = || {
-        let route = container.netlink(|netlink| netlink.route(ip(OUTSIDE[0]), None)).unwrap();
+        let route = container.netlink(|netlink| netlink.route(ip(OUTSIDE_IPS[0]), None)).unwrap();
         route.unwrap().hops[0].gateway
     };
-    let before = next_hop();
-    assert_eq!(before, Some(bed.plan().gateway(1, Family::V4)));
+    let old_next_hop = next_hop();
+    assert_eq!(old_next_hop, Some(bed.plan().gateway(1, Family::V4)));
     let body = json!({
         "network": "second", "name": "other", "kind": "tap", "netns": container.netns_name(),
         "device": "eth1", "address": ["10.201.1.67"],
     });
     bed.create("endpoints", &body).unwrap();
     container.wait_until_running("eth1", TIMEOUT, bed.cancel()).unwrap();
-    assert_eq!(next_hop(), before);
+    assert_eq!(next_hop(), old_next_hop);
     bed.update("networks", "second", &json!({ "mtu": 1400 })).unwrap();
-    assert_eq!(next_hop(), before);
+    assert_eq!(next_hop(), old_next_hop);
     container.change_link(DEVICE, Netlink::set_down);
     assert_eq!(next_hop(), Some(ip("10.201.1.1")));
-    container.wait_for_ping(ip(OUTSIDE[0]));
+    container.wait_for_ping(ip(OUTSIDE_IPS[0]));
 }
 
 /// heddle's nftables table for masquerading, or an empty string if there is none.
@@ -147,9 +147,9 @@ fn nat_table(bed: &Testbed) -> String {
 #[test]
 fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let (bed, _remote) = start(Plan::pair(""));
-    bed.container("a").wait_for_ping(ip(OUTSIDE[0]));
-    let before = nat_table(&bed);
-    assert_contains(&before, "snat ip to 169.254.104.2");
+    bed.container("a").wait_for_ping(ip(OUTSIDE_IPS[0]));
+    let old_table = nat_table(&bed);
+    assert_contains(&old_table, "snat ip to 169.254.104.2");
     let lab = Lab::new(Cancel::new()).unwrap();
     let (directory, netns) = (lab.directory().display(), lab.container("own").unwrap().own_netns());
     let text = format!(
@@ -162,14 +162,14 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let api = Client::new(lab.directory().join("api.sock"));
     for _ in 0..2 {
         // After a restart, the second heddle must not mistake the first one's egress device for its own.
-        let second = run();
-        assert_eq!(nat_table(&bed), before);
-        drop(second);
+        let second_switch = run();
+        assert_eq!(nat_table(&bed), old_table);
+        drop(second_switch);
     }
     let _second = run();
     api.run("stop --detach");
-    assert_eq!(nat_table(&bed), before);
-    bed.container("b").wait_for_ping(ip(OUTSIDE[0]));
+    assert_eq!(nat_table(&bed), old_table);
+    bed.container("b").wait_for_ping(ip(OUTSIDE_IPS[0]));
     let _second = run();
     bed.run("stop --detach");
     let snat = "snat ip to 169.254.105.2";

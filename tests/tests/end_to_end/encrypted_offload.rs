@@ -5,7 +5,7 @@ use tests::prelude::*;
 
 const PORT: u16 = 7001;
 const SECRET: &[u8] = b"this must not be on the wire";
-const EXCHANGES: u64 = 67;
+const ROUND_TRIPS: u64 = 67;
 
 /// Containers 0 and 1 are on the first host, and 2 on the second. A cleartext network gives both a VXLAN device.
 fn start() -> Testbed<Overlay> {
@@ -41,12 +41,12 @@ fn offloaded_flows_end_when_their_network_is_encrypted() {
         }
         let (sender, receiver, wire) =
             (sender(&bed, 2), receiver(&bed, 2), capture_second_host(&bed));
-        wait_until_offloaded(&bed, || _ = arrives(&sender, &receiver));
+        wait_until_offloaded(&bed, || _ = is_delivered(&sender, &receiver));
         assert!(has_secret(&wire), "the capture shows cleartext");
         convert(&mut bed);
-        (0..EXCHANGES).for_each(|_| _ = sender.send(SECRET));
+        (0..ROUND_TRIPS).for_each(|_| _ = sender.send(SECRET));
         reload(&mut bed, 1, |text| text);
-        wait_until("an encrypted datagram arrives", || arrives(&sender, &receiver));
+        wait_until("an encrypted datagram arrives", || is_delivered(&sender, &receiver));
         assert!(!has_secret(&wire));
     }
 }
@@ -54,26 +54,26 @@ fn offloaded_flows_end_when_their_network_is_encrypted() {
 #[test]
 fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
     let moves: [fn(&mut Testbed<Overlay>, &UdpSocket); 3] = [
-        |bed, _| bed.relocate(1, 1),
+        |bed, _| bed.move_container(1, 1),
         |bed, _| {
             bed.upgrade(0);
-            bed.relocate(1, 1);
+            bed.move_container(1, 1);
         },
         |bed, sender| {
             bed.stop(0, Exit::Killed);
-            bed.relocate(1, 1);
-            (0..EXCHANGES).for_each(|_| _ = sender.send(SECRET));
+            bed.move_container(1, 1);
+            (0..ROUND_TRIPS).for_each(|_| _ = sender.send(SECRET));
             bed.launch(0);
         },
     ];
     for relocate in moves {
         let mut bed = start();
         let (sender, local, wire) = (sender(&bed, 1), receiver(&bed, 1), capture_second_host(&bed));
-        wait_until_offloaded(&bed, || _ = arrives(&sender, &local));
+        wait_until_offloaded(&bed, || _ = is_delivered(&sender, &local));
         relocate(&mut bed, &sender);
         let remote = receiver(&bed, 1);
-        wait_until("the moved container is reached", || arrives(&sender, &remote));
-        (0..EXCHANGES).for_each(|_| _ = sender.send(SECRET));
+        wait_until("the moved container is reached", || is_delivered(&sender, &remote));
+        (0..ROUND_TRIPS).for_each(|_| _ = sender.send(SECRET));
         assert!(!has_secret(&wire));
     }
 }
@@ -88,9 +88,9 @@ fn wait_until_offloaded(bed: &Testbed<Overlay>, mut exchange: impl FnMut()) {
     let packets = || ["workers", "flows"].map(|topic| bed.on(0).total(topic, "packets"));
     wait_until("the flow is offloaded", || {
         let [workers, flows] = packets();
-        (0..EXCHANGES).for_each(|_| exchange());
-        let after = packets();
-        after[0] < workers + EXCHANGES / 2 && after[1] >= flows + EXCHANGES
+        (0..ROUND_TRIPS).for_each(|_| exchange());
+        let new_packets = packets();
+        new_packets[0] < workers + ROUND_TRIPS / 2 && new_packets[1] >= flows + ROUND_TRIPS
     });
 }
 
@@ -105,7 +105,7 @@ fn receiver(bed: &Testbed<Overlay>, container: usize) -> UdpSocket {
     bed.container(container).udp_receiver(("0.0.0.0", PORT), Duration::from_millis(50))
 }
 
-fn arrives(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
+fn is_delivered(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
     sender.send(SECRET).is_ok() && receiver.recv(&mut [0; 64]).is_ok()
 }
 

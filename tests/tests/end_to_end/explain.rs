@@ -9,7 +9,7 @@ fn explain_matches_real_forwarding_and_has_no_side_effects() {
     let [b, d] = ["b", "d"].map(|port| bed.address(port, Family::V4));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     assert!(!bed.can_ping("c", "d", Family::V4));
-    let before = (bed.drops("isolated"), bed.rows("fdb").len());
+    let old_state = (bed.drops("isolated"), bed.rows("fdb").len());
 
     let text = bed.run(&["explain", "tcp", "a", &format!("{b}:80")]);
     assert!(text.contains("  learn    source known") || text.contains("refreshed"), "{text}");
@@ -20,15 +20,15 @@ fn explain_matches_real_forwarding_and_has_no_side_effects() {
     assert_eq!((&json["passes"], &json["drops"][0]["reason"]), (&false.into(), &"isolated".into()));
     assert_contains(&bed.error_of("explain tcp a nobody:80"), "no endpoint or service `nobody`");
 
-    let after = (bed.drops("isolated"), bed.rows("fdb").len());
-    assert_eq!(before, after);
+    let new_state = (bed.drops("isolated"), bed.rows("fdb").len());
+    assert_eq!(old_state, new_state);
 }
 
 #[test]
 fn explain_uses_an_existing_conntrack_entry_and_creates_none() {
     let (ports, backends) = (json!([{ "target": 80 }]), json!([{ "endpoint": "b" }]));
     let keys = json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends });
-    let bed = Testbed::start(Plan::pair("").tables(&service_table("front", keys)));
+    let bed = Testbed::start(Plan::pair("").tables(&service_toml("front", keys)));
     echo::serve(bed.netns("b"), 80, 0);
     let mut client = echo::open(bed.netns("a"), ("10.200.1.200", 80));
     let client_address = client.local_addr().unwrap();

@@ -10,7 +10,7 @@ const PORT: u16 = 6767;
 const PUBLISHED_PORT: u16 = 8067;
 
 /// Connects a machine to the host's device `device`. The host has address 1 in both subnets.
-fn connect(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&str; 2]) {
+fn connect_machine(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&str; 2]) {
     let peer = machine.netns_name();
     host.sh(&format!("ip link add {device} type veth peer name {device} netns {peer}"));
     for (netns, number) in [(host, 1), (machine.netns(), 2)] {
@@ -24,7 +24,7 @@ fn connect(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&str; 2])
 
 /// Connects an outside host with an echo server, and makes it the host's default router.
 fn connect_outside(host: &Netns, remote: &Container) {
-    connect(host, remote, "wan", ["198.51.100.", "2001:db8:67::"]);
+    connect_machine(host, remote, "wan", ["198.51.100.", "2001:db8:67::"]);
     for router in OUTSIDE {
         host.sh(&format!("ip route replace default via {router}"));
     }
@@ -35,7 +35,7 @@ fn connect_outside(host: &Netns, remote: &Container) {
 fn plan(firewall: &str) -> Plan {
     let ports = [json!({ "target": PORT, "published": PUBLISHED_PORT })];
     let keys = json!({ "vip": "10.200.1.200", "ports": ports, "backends": [{ "endpoint": "a" }] });
-    let tables = service_table("front", keys) + &format!("[outside]\nfirewall = \"{firewall}\"\n");
+    let tables = service_toml("front", keys) + &format!("[outside]\nfirewall = \"{firewall}\"\n");
     Plan::new().network("web", "").port("a", &tables)
 }
 
@@ -60,13 +60,13 @@ fn wait_for_traffic(bed: &Testbed, remote: &Container) {
 }
 
 /// The numbers of heddle's allow rules for IPv4 and IPv6.
-fn allow_rules(bed: &Testbed, backend: &str) -> [usize; 2] {
+fn count_allow_rules(bed: &Testbed, backend: &str) -> [usize; 2] {
     let list = |program| bed.host().sh(&format!("{program}-{backend} -w -S FORWARD"));
     ["iptables", "ip6tables"].map(|program| list(program).matches("heddle:heddle-out").count())
 }
 
 fn wait_for_rules(bed: &Testbed, backend: &str, count: usize) {
-    wait_for_eq("the numbers of allow rules", &[count; 2], || allow_rules(bed, backend));
+    wait_for_eq("the numbers of allow rules", &[count; 2], || count_allow_rules(bed, backend));
 }
 
 fn log_lines(bed: &Testbed, text: &str) -> Vec<String> {
@@ -109,7 +109,7 @@ fn check_drop_policy(backend: &str) {
 
     bed.upgrade(&[]).unwrap();
     bed.stop(Exit::Stopped);
-    assert_eq!(allow_rules(&bed, backend), [4, 4]);
+    assert_eq!(count_allow_rules(&bed, backend), [4, 4]);
     assert_eq!(log_lines(&bed, "allow rule removed"), [""; 0]);
     bed.launch();
     bed.run("stop --detach");
@@ -227,7 +227,7 @@ fn traffic_passes_ufw_whose_deny_rules_take_precedence() {
 fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
     let (mut bed, remote) = set_up_host();
     let firewalld = Firewalld::start(bed.host().netns());
-    bed.launch_program(&firewalld.heddle());
+    bed.launch_program(&firewalld.heddle_wrapper());
     let wait_for_zone = |zone: Option<&str>| {
         wait_within(&format!("the zone is {zone:?}"), TIMEOUT * 2, || {
             DEVICES.iter().all(|device| firewalld.zone(device).as_deref() == zone)
@@ -265,7 +265,7 @@ fn check_beside_docker(docker_is_first: bool) {
     let host = bed.host(0).netns();
     host.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
     connect_outside(host, &remote);
-    connect(host, &neighbour, "lan", ["203.0.113.", "2001:db8:68::"]);
+    connect_machine(host, &neighbour, "lan", ["203.0.113.", "2001:db8:68::"]);
     neighbour.sh("ip route add default via 203.0.113.1");
     remote.sh(&format!("ip route add 203.0.113.0/24 via {HOST}"));
 
@@ -293,7 +293,7 @@ fn check_beside_docker(docker_is_first: bool) {
     if engine.run("version --format {{.Server.Version}}").as_str() >= "27" {
         let mode = "com.docker.network.bridge.gateway_mode_ipv4=routed";
         engine.run(&["network", "create", "--subnet", "172.28.0.0/24", "--opt", mode, "routed"]);
-        engine.server("routed", "routed", &["--ip", "172.28.0.2", "--publish", "80"]);
+        engine.run_server("routed", "routed", &["--ip", "172.28.0.2", "--publish", "80"]);
         wait_until("the neighbour reaches Docker's routed network", || {
             can_connect(neighbour.netns(), "172.28.0.2", 80)
         });

@@ -14,25 +14,25 @@ const FRAMES_PER_CHECK: usize = 4_099;
 fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
     let (mut generator, mut switch) = (Generator::new(67), TestSwitch::new());
     // The default is several million frames, because one million would not fill the conntrack table.
-    let total = env_number("HOSTILE_FRAMES", short_or_full(3_000_000, 10_000_000));
+    let total_frames = env_number("HOSTILE_FRAMES", short_or_full(3_000_000, 10_000_000));
     let (mut inputs, mut frame_count) = (Vec::new(), 0);
-    while frame_count < total {
-        let round = FRAMES_PER_CHECK.min(total - frame_count);
-        for _ in 0..round {
+    while frame_count < total_frames {
+        let round_frames = FRAMES_PER_CHECK.min(total_frames - frame_count);
+        for _ in 0..round_frames {
             inputs.push(generator.next_frame());
             // Varies the batch size.
             if inputs.len() > frame_count % 67 {
-                switch.feed(&inputs);
+                switch.inject(&inputs);
                 inputs.clear();
             }
             frame_count += 1;
         }
-        switch.feed(&inputs);
+        switch.inject(&inputs);
         inputs.clear();
         assert_eq!(switch.check_accounting(), Ok(()), "after {frame_count} frames");
     }
-    println!("figure: {total} hostile frames in, {} out", switch.delivered());
-    assert_drop_coverage(&switch, total);
+    println!("figure: {total_frames} hostile frames in, {} out", switch.delivered());
+    assert_drop_coverage(&switch, total_frames);
 }
 
 /// Asserts that every reachable drop reason has occurred. Frames that all fail the first check would test nothing after

@@ -5,23 +5,23 @@ use tests::prelude::*;
 #[test]
 fn an_idle_switch_uses_almost_no_cpu() {
     // The window is long because the kernel reports CPU time in units of 10 ms.
-    const WINDOW: Duration = Duration::from_secs(9);
+    const SAMPLE_PERIOD: Duration = Duration::from_secs(9);
     let ports = ["a", "b", "c", "d"];
     let mut bed = Testbed::start(Plan::new().network("web", "").with_ports(&ports));
     let pid = bed.switch().pid();
     let frames = || ports.iter().map(|port| bed.device_counters(port).tx_packets).sum::<u64>();
     // New containers send router solicitations and MLD reports for a few seconds.
-    let solicitations = format!("ipv6/conf/{DEVICE}/router_solicitations");
-    ports.iter().for_each(|port| bed.netns(port).set_sysctl(&solicitations, "0"));
+    let rs_sysctl = format!("ipv6/conf/{DEVICE}/router_solicitations");
+    ports.iter().for_each(|port| bed.netns(port).set_sysctl(&rs_sysctl, "0"));
     let cpu = (0..5).find_map(|_| {
         let (frames_before, before) = (frames(), cpu_time(pid).unwrap());
-        thread::sleep(WINDOW);
+        thread::sleep(SAMPLE_PERIOD);
         let cpu = cpu_time(pid).unwrap() - before;
         (frames() == frames_before).then_some(cpu)
     });
     let cpu = cpu.expect("a window without frames");
-    println!("figure: {cpu:?} of CPU in {WINDOW:?} without frames");
-    assert!(cpu < WINDOW / 100, "{cpu:?} in {WINDOW:?}");
+    println!("figure: {cpu:?} of CPU in {SAMPLE_PERIOD:?} without frames");
+    assert!(cpu < SAMPLE_PERIOD / 100, "{cpu:?} in {SAMPLE_PERIOD:?}");
 }
 
 #[test]

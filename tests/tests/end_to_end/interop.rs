@@ -13,7 +13,7 @@ struct Case {
     key: String,
     has_esn: bool,
     is_tunnel: bool,
-    in_udp: bool,
+    has_udp_encap: bool,
     is_v6: bool,
 }
 
@@ -25,7 +25,7 @@ fn cases(directory: &Path) -> Vec<Case> {
         key: (0..length + 4).map(|index| format!("{:02x}", index * 5 + number)).collect(),
         has_esn: bits & 1 == 1,
         is_tunnel: bits & 2 == 2,
-        in_udp: bits & 4 == 4,
+        has_udp_encap: bits & 4 == 4,
         is_v6: bits & 8 == 8,
     };
     options.enumerate().map(case).collect()
@@ -53,7 +53,7 @@ impl Case {
                 self.cipher,
                 if self.is_tunnel { "tunnel" } else { "transport" },
                 self.has_esn,
-                self.in_udp
+                self.has_udp_encap
             );
         }
         text + "[[network]]\nname = \"web\"\ndriver = \"overlay\"\nvni = 4097\nencrypted = true\n\
@@ -81,7 +81,7 @@ impl Case {
             "key": self.key(direction),
             "esn": self.has_esn,
             "tunnel": self.is_tunnel,
-            "in_udp": self.in_udp,
+            "in_udp": self.has_udp_encap,
             "ends": if direction == "in" { [peer, local] } else { [local, peer] },
             "file": self.directory.join(file),
             "inner": inner,
@@ -122,8 +122,8 @@ fn scapy(action: &str, cases: &[Value]) -> Vec<Vec<String>> {
 /// Ethernet frames of IPv4 datagrams between the two containers, of several lengths.
 fn frames([from, to]: [u8; 2]) -> Vec<Vec<u8>> {
     let frame = |length: usize| {
-        let end = |host: u8| (MacAddr([2, 0, 0, 0, 9, host]), [10, 0, 9, 10 + host].into());
-        udp_frame(end(from), end(to), [67, 257], &vec![0xa5; length])
+        let mac_and_ip = |host: u8| (MacAddr([2, 0, 0, 0, 9, host]), [10, 0, 9, 10 + host].into());
+        udp_frame(mac_and_ip(from), mac_and_ip(to), [67, 257], &vec![0xa5; length])
     };
     [18, 19, 20, 21, 257, 1_300].map(frame).to_vec()
 }
@@ -139,8 +139,8 @@ fn esp_interoperates_with_scapy_in_both_directions() {
     cases.iter().for_each(Case::write_files);
 
     let inbound = frames([2, 1]);
-    let inner: Vec<_> = inbound.iter().map(|frame| hex(frame)).collect();
-    let inputs = cases.iter().map(|case| case.to_json("in", "sealed.pcap", &inner));
+    let hex_frames: Vec<_> = inbound.iter().map(|frame| hex(frame)).collect();
+    let inputs = cases.iter().map(|case| case.to_json("in", "sealed.pcap", &hex_frames));
     scapy("seal", &inputs.collect::<Vec<_>>());
     for case in &cases {
         case.replay("eth0", "sealed.pcap", "opened");
@@ -149,12 +149,12 @@ fn esp_interoperates_with_scapy_in_both_directions() {
     }
 
     let outbound = frames([1, 2]);
-    let inner: Vec<_> = outbound.iter().map(|frame| hex(frame)).collect();
+    let hex_frames: Vec<_> = outbound.iter().map(|frame| hex(frame)).collect();
     for case in &cases {
         pcap::write(&case.directory.join("clear.pcap"), &outbound);
         case.replay("w1", "clear.pcap", "closed");
     }
     let outputs = cases.iter().map(|case| case.to_json("out", "closed/eth0.pcap", &[]));
     let decrypted = scapy("open", &outputs.collect::<Vec<_>>());
-    assert_eq!(decrypted, vec![inner; cases.len()]);
+    assert_eq!(decrypted, vec![hex_frames; cases.len()]);
 }

@@ -20,11 +20,11 @@ fn iperf3_completes_tcp_transfers() {
 fn iperf3_loses_no_udp_datagram_at_20_mbps() {
     let bed = Testbed::start(Plan::pair(""));
     // Sizes the server's socket buffer to hold all datagrams of the run, as far as the kernel's limits allow.
-    let limit = |name| -> u32 {
+    let read_sysctl = |name| -> u32 {
         let text = fs::read_to_string(format!("/proc/sys/net/core/{name}"));
         text.unwrap().trim().parse().unwrap()
     };
-    let buffer = limit("rmem_max").min(limit("wmem_max")).min(2 << 20).to_string();
+    let buffer = read_sysctl("rmem_max").min(read_sysctl("wmem_max")).min(2 << 20).to_string();
     for family in Family::BOTH {
         let report =
             iperf3(&bed, family, &["-u", "-b", "20M", "-l", "1400", "-k", "1021", "-w", &buffer]);

@@ -3,7 +3,7 @@
 use tests::prelude::*;
 
 /// The LAN host drops frames with any source MAC but the parent's, as cloud networks do.
-const FILTER: &str = "nft add table netdev cloud && \
+const MAC_FILTER: &str = "nft add table netdev cloud && \
     nft add chain netdev cloud in '{ type filter hook ingress device eth0 priority 0; }' && \
     nft add rule netdev cloud in ether saddr != MAC ether saddr != 02:00:00:00:00:01 drop";
 
@@ -13,7 +13,7 @@ fn endpoints_and_the_host_share_one_mac_address() {
     let [host, lan_host] = &bed.hosts;
     let filter = |mac: &str| {
         host.run(&format!("ip link set eth0 address {mac}"));
-        let rules = FILTER.replace("MAC", mac);
+        let rules = MAC_FILTER.replace("MAC", mac);
         lan_host.run(&format!("nft flush ruleset; ip neighbour flush all; {rules}"));
     };
     filter("02:00:00:00:00:11");
@@ -28,7 +28,7 @@ fn endpoints_and_the_host_share_one_mac_address() {
              --address 192.0.2.{number} --address 2001:db8::{number}"
         ));
     }
-    let sum = lan_host.run("sha256sum < /tmp/file");
+    let file_hash = lan_host.run("sha256sum < /tmp/file");
     let check = || {
         // The LAN host sends first, so that the endpoints' ARP and ND replies are tested too.
         for address in ["192.0.2.21", "192.0.2.22", "2001:db8::21", "2001:db8::22", "192.0.2.11"] {
@@ -39,7 +39,7 @@ fn endpoints_and_the_host_share_one_mac_address() {
             host.run(&format!("{client} ip neighbour flush all"));
             for server in ["192.0.2.12", "[2001:db8::12]"] {
                 let fetch = format!("{client} timeout 30 busybox wget -qO- http://{server}/file");
-                assert_eq!(host.run(&format!("{fetch} | sha256sum")), sum, "{fetch}");
+                assert_eq!(host.run(&format!("{fetch} | sha256sum")), file_hash, "{fetch}");
             }
         }
     };

@@ -19,7 +19,7 @@ fn check_all_pairs(mtu: u32, offloads: bool) {
     let add = |plan: Plan, (port, kind): &(String, Kind)| plan.port(port, "").of(*kind);
     let bed = Testbed::start(ports.as_flattened().iter().fold(plan, add));
     for (port, kind) in ports.as_flattened() {
-        if kind.is_existing() {
+        if kind.is_precreated() {
             bed.set_mtu(port, mtu);
         }
         assert_eq!(bed.link(port).unwrap().mtu, mtu);

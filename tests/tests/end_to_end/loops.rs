@@ -6,7 +6,7 @@ use tests::prelude::*;
 
 /// A MAC address that heddle has to learn.
 const GUEST_MAC: MacAddr = MacAddr([0x02, 0x67, 0, 0, 0, 0x43]);
-const ADDRESS: &str = "10.200.1.67";
+const GUEST_ADDRESS: &str = "10.200.1.67";
 /// Pinging this address causes ARP broadcasts.
 const UNUSED_ADDRESS: &str = "10.200.1.250";
 const LOOP_DEVICE: &str = "far-m";
@@ -25,7 +25,7 @@ fn a_bridging_loop_is_damped_and_reported() {
 
     let netns_l = bed.container("l").netns_name().to_owned();
     bed.netns("m").exec(&format!("ip link set {DEVICE} netns {netns_l} name {LOOP_DEVICE}"));
-    bridge(bed.container("l"), &[DEVICE, LOOP_DEVICE], 1500);
+    add_bridge(bed.container("l"), &[DEVICE, LOOP_DEVICE], 1500);
     eventually("the guest's MAC is damped", || {
         guest.can_ping(UNUSED_ADDRESS.parse().unwrap());
         find_duplicate(&bed, GUEST_MAC, "damped")
@@ -44,9 +44,9 @@ fn a_bridging_loop_is_damped_and_reported() {
         "MAC {mac_of_b} of endpoint `b` (network `web`) was seen at endpoint"
     ));
     wait_until("frames stop looping", || {
-        let before = bed.port("l").rx_packets;
+        let old_packets = bed.port("l").rx_packets;
         thread::sleep(Duration::from_millis(200));
-        bed.port("l").rx_packets - before < 67
+        bed.port("l").rx_packets - old_packets < 67
     });
     assert!(bed.drops("damped") > 0 && bed.drops("misplaced") > 0);
     assert!(reaches_b(&bed, &guest), "while there is a loop");
@@ -68,7 +68,7 @@ fn attach_guest(bed: &Testbed, port: &str, guest: &Container) {
     let macvlan = format!("link {DEVICE} name guest address {GUEST_MAC} type macvlan mode bridge");
     bed.netns(port)
         .sh(&format!("ip link add {macvlan}; ip link set guest netns {name} name {DEVICE}"));
-    guest.sh(&format!("ip address add {ADDRESS}/24 dev {DEVICE}; ip link set {DEVICE} up"));
+    guest.sh(&format!("ip address add {GUEST_ADDRESS}/24 dev {DEVICE}; ip link set {DEVICE} up"));
 }
 
 fn reaches_b(bed: &Testbed, guest: &Container) -> bool {

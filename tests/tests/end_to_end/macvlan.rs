@@ -49,8 +49,8 @@ fn check_reachability(kind: Kind) -> Testbed {
     bed.host().sh(&format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
     check_broadcasts(&[host, endpoint, lan_host.netns()]);
     [host, endpoint].into_iter().for_each(|netns| serve(netns, PORT, 0));
-    let on_wire = || DeviceCounters::of(&lan_host, WIRE).rx_bytes;
-    let before = on_wire();
+    let lan_rx_bytes = || DeviceCounters::of(&lan_host, NIC_PEER).rx_bytes;
+    let old_bytes = lan_rx_bytes();
     for family in Family::BOTH {
         let directions = [
             (host, bed.address("a", family)),
@@ -65,7 +65,7 @@ fn check_reachability(kind: Kind) -> Testbed {
             bulk_echo(client, (server, PORT));
         }
     }
-    assert!(on_wire() - before < 1 << 16, "only multicast leaves the NIC");
+    assert!(lan_rx_bytes() - old_bytes < 1 << 16, "only multicast leaves the NIC");
     bed
 }
 
@@ -103,7 +103,7 @@ fn start(kind: Kind, io: &str) -> (Testbed, Container) {
 
 fn add_host_macvlan(bed: &Testbed) {
     bed.host().sh(&format!("ip link add {HOST_MACVLAN} link {NIC} up type macvlan mode bridge"));
-    assign(bed.host(), HOST_MACVLAN, &Plan::addresses_of(1, HOST_LAST_OCTET));
+    add_addresses(bed.host(), HOST_MACVLAN, &Plan::addresses_of(1, HOST_LAST_OCTET));
 }
 
 fn wait_for_filters(bed: &Testbed, is_expected: bool) {

@@ -4,10 +4,10 @@
 
 use tests::prelude::*;
 
-const PORTS: usize = 67;
+const PORT_COUNT: usize = 67;
 
 /// The period over which idle CPU time is measured.
-const WINDOW: Duration = Duration::from_secs(3);
+const SAMPLE_PERIOD: Duration = Duration::from_secs(3);
 
 test_cases! {
     many_taps_use_little_cpu_when_idle: check_many_ports(Kind::Tap),
@@ -16,36 +16,36 @@ test_cases! {
 }
 
 fn check_many_ports(kind: Kind) {
-    let ports = env_number("HEDDLE_PORTS", PORTS);
+    let ports = env_number("HEDDLE_PORTS", PORT_COUNT);
     let bed = Testbed::empty();
 
     let containers = ["host", "a", "b", "rest"].map(|name| namespace_without_ipv6(&bed, name));
     let [host, client, server, shared_netns] = &containers;
     let container_of = |port: usize| [client, server].get(port).copied().unwrap_or(shared_netns);
-    let before = kernel_memory();
+    let old_memory = kernel_memory();
     let started = Instant::now();
     let text = configuration(kind, (0..ports).map(container_of));
     let switch = bed.start_heddle(host, "512MiB", &text);
-    let start_time = started.elapsed();
+    let startup_time = started.elapsed();
     for port in [0, 1, ports - 1] {
         let device = format!("eth{port}");
         container_of(port).wait_until_running(&device, TIMEOUT, bed.cancel()).unwrap();
     }
     let memory = Memory::of(switch.pid());
-    let files = fs::read_dir(format!("/proc/{}/fd", switch.pid())).unwrap().count();
+    let fd_count = fs::read_dir(format!("/proc/{}/fd", switch.pid())).unwrap().count();
     let change = |((name, after), (_, before))| format!("{name} {:+} KiB", after - before);
-    let kernel_changes = Vec::from_iter(kernel_memory().into_iter().zip(before).map(change));
+    let kernel_changes = Vec::from_iter(kernel_memory().into_iter().zip(old_memory).map(change));
     let cpu = idle_cpu_time(&switch);
     println!(
-        "figure: {ports} of {kind:?}: ready after {start_time:.1?}; {} KiB of its own and {} of packet \
-         memory in use, {files} open files; idle {cpu:?} of CPU in {WINDOW:?}; the kernel has {}",
-        memory.anonymous >> 10,
-        memory.shared >> 10,
+        "figure: {ports} of {kind:?}: ready after {startup_time:.1?}; {} KiB of its own and {} of packet \
+         memory in use, {fd_count} open files; idle {cpu:?} of CPU in {SAMPLE_PERIOD:?}; the kernel has {}",
+        memory.anon_bytes >> 10,
+        memory.shared_bytes >> 10,
         kernel_changes.join(", ")
     );
-    assert!(cpu < WINDOW / 20, "{cpu:?} in {WINDOW:?}");
-    let trips = client.ping([10, 200, 0, 3].into(), 3, 56);
-    assert_eq!(trips.lost(), 0, "{}", bed.client().run("show drops"));
+    assert!(cpu < SAMPLE_PERIOD / 20, "{cpu:?} in {SAMPLE_PERIOD:?}");
+    let round_trips = client.ping([10, 200, 0, 3].into(), 3, 56);
+    assert_eq!(round_trips.lost(), 0, "{}", bed.client().run("show drops"));
 }
 
 /// A namespace with IPv6 disabled, whose kernel therefore sends nothing by itself.
@@ -67,22 +67,22 @@ fn configuration<'a>(kind: Kind, containers: impl Iterator<Item = &'a Container>
             "[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"{kind_name}\"\n\
              netns = \"{netns}\"\ndevice = \"eth{port}\"\naddress = [\"10.200.{third}.{fourth}/16\"]\n"
         );
-        text.extend(kind.io().map(|io| format!("io = \"{io}\"\n")));
+        text.extend(kind.io_mode().map(|io| format!("io = \"{io}\"\n")));
     }
     text
 }
 
-/// Waits until heddle is idle, and returns the CPU time that it uses in one [`WINDOW`].
+/// Waits until heddle is idle, and returns the CPU time that it uses in one [`SAMPLE_PERIOD`].
 fn idle_cpu_time(switch: &Switch) -> Duration {
     let cpu = || cpu_time(switch.pid()).unwrap();
     wait_until("heddle becomes idle", || {
-        let before = cpu();
-        thread::sleep(WINDOW / 10);
-        cpu() - before < WINDOW / 100
+        let cpu_before = cpu();
+        thread::sleep(SAMPLE_PERIOD / 10);
+        cpu() - cpu_before < SAMPLE_PERIOD / 100
     });
-    let before = cpu();
-    thread::sleep(WINDOW);
-    cpu() - before
+    let cpu_before = cpu();
+    thread::sleep(SAMPLE_PERIOD);
+    cpu() - cpu_before
 }
 
 /// Kernel memory of the whole machine in KiB, by its field in `/proc/meminfo`.

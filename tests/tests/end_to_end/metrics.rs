@@ -3,10 +3,10 @@
 use tests::prelude::*;
 
 const ADDRESS: (&str, u16) = ("127.0.0.1", 9477);
-const PORTS: usize = 1003;
+const PORT_COUNT: usize = 1003;
 
 /// A Python script that prints each metric family with its type, help text and samples.
-const PARSER: &str = "
+const PARSER_SCRIPT: &str = "
 import json, sys
 from prometheus_client.parser import text_string_to_metric_families
 families = text_string_to_metric_families(sys.stdin.read())
@@ -25,13 +25,13 @@ fn scraped_metrics_agree_with_show_ports() {
     for port in bed.ports().iter().filter(|port| !port.name.starts_with('_')) {
         let name = &*port.name;
         let port_value =
-            |family: &str| value(&families, family, &[("port", name), ("network", "web")]);
+            |family: &str| sample_value(&families, family, &[("port", name), ("network", "web")]);
         let received = port_value("heddle_port_received_packets_total");
         // The containers may have sent more packets since the scrape.
         assert!(received >= 3.0 && received <= port.rx_packets as f64, "{port:?}");
         assert_eq!(port_value("heddle_port_served"), 1.0);
     }
-    assert!(value(&families, "heddle_worker_packets_total", &[("worker", "0")]) >= 6.0);
+    assert!(sample_value(&families, "heddle_worker_packets_total", &[("worker", "0")]) >= 6.0);
 }
 
 #[test]
@@ -52,14 +52,14 @@ fn a_thousand_ports_are_scraped() {
     let host = bed.add_namespace("host");
     let mut text = "[outside]\nmasquerade = false\n".to_owned();
     text += "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.200.0.0/16\"]\n";
-    for port in 0..PORTS {
+    for port in 0..PORT_COUNT {
         text += &format!("[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"memory\"\n");
     }
     let switch = bed.start_heddle(&host, "128MiB", &text);
     let families = parse(&eventually("metrics", || scrape(host.netns())));
-    assert!(value(&families, "heddle_metrics_reading_seconds", &[]) > 0.0);
+    assert!(sample_value(&families, "heddle_metrics_reading_seconds", &[]) > 0.0);
     let labels = [("port", "p1002"), ("network", "web")];
-    assert_eq!(value(&families, "heddle_port_served", &labels), 1.0);
+    assert_eq!(sample_value(&families, "heddle_port_served", &labels), 1.0);
     switch.stop().unwrap();
 }
 
@@ -77,13 +77,13 @@ fn scrape(host: &Netns) -> Option<String> {
 /// Parses a page with Prometheus' client library for Python.
 fn parse(page: &str) -> Value {
     let mut command = Command::new("/usr/bin/python3");
-    let output = output_with_input(command.args(["-c", PARSER]), page.as_bytes());
+    let output = output_with_input(command.args(["-c", PARSER_SCRIPT]), page.as_bytes());
     assert!(output.status.success(), "python3-prometheus-client does not read\n{page}");
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// The sample of a family with exactly these labels.
-fn value(families: &Value, name: &str, labels: &[(&str, &str)]) -> f64 {
+fn sample_value(families: &Value, name: &str, labels: &[(&str, &str)]) -> f64 {
     let mut samples = families.as_array().unwrap().iter().flat_map(|f| f[3].as_array().unwrap());
     let labels = Value::from_iter(labels.iter().copied());
     let sample = samples.find(|sample| sample[0] == name && sample[1] == labels);

@@ -59,10 +59,10 @@ impl<'a> Member<'a> {
     }
 
     /// Sends one burst while `listener` is read concurrently, so that it does not overflow. Returns the number of datagrams received.
-    fn flood(&self, listener: Option<&UdpSocket>) -> u16 {
+    fn send_burst(&self, listener: Option<&UdpSocket>) -> u16 {
         let send = self.sender();
         thread::scope(|scope| {
-            let reader = listener.map(|listener| scope.spawn(|| arrivals(listener)));
+            let reader = listener.map(|listener| scope.spawn(|| count_arrivals(listener)));
             for number in 0..DATAGRAMS {
                 send(number);
                 if number % 32 == 0 {
@@ -80,7 +80,7 @@ fn port(address: IpAddr) -> u16 {
 }
 
 /// Counts the datagrams of one burst that arrive at a socket.
-fn arrivals(listener: &UdpSocket) -> u16 {
+fn count_arrivals(listener: &UdpSocket) -> u16 {
     (0..DATAGRAMS).find(|_| listener.recv(&mut [0; 8]).is_err()).unwrap_or(DATAGRAMS)
 }
 
@@ -117,9 +117,9 @@ fn multicast_reaches_only_group_members() {
         let (a, b) = (member_at(bed, "a", family), member_at(bed, "b", family));
         let group = a.group();
         let check_flood = |member: &UdpSocket, other_port| {
-            let before = bed.device_counters(other_port);
-            assert_eq!(a.flood(Some(member)), DATAGRAMS, "{family:?}");
-            let leaked_bytes = (bed.device_counters(other_port) - before).rx_bytes;
+            let old_counts = bed.device_counters(other_port);
+            assert_eq!(a.send_burst(Some(member)), DATAGRAMS, "{family:?}");
+            let leaked_bytes = (bed.device_counters(other_port) - old_counts).rx_bytes;
             assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
         };
         let member = b.join();
@@ -141,9 +141,9 @@ fn without_snooping_multicast_is_flooded() {
     assert!(bed.rows("groups").is_empty());
     for family in Family::BOTH {
         let member = member_at(&bed, "b", family).join();
-        let before = bed.device_counters("c").rx_bytes;
-        assert_eq!(member_at(&bed, "a", family).flood(Some(&member)), DATAGRAMS);
-        let rx_bytes = bed.device_counters("c").rx_bytes - before;
+        let old_bytes = bed.device_counters("c").rx_bytes;
+        assert_eq!(member_at(&bed, "a", family).send_burst(Some(&member)), DATAGRAMS);
+        let rx_bytes = bed.device_counters("c").rx_bytes - old_bytes;
         assert!(rx_bytes >= BYTES_PER_BURST, "{family:?}: {rx_bytes}");
     }
 }
@@ -175,9 +175,9 @@ fn a_multicast_stream_resumes_after_a_crash() {
     for group in [GROUP_V4.into(), GROUP_V6.into()] {
         wait_for_members(&bed, group, &["b"]);
     }
-    let before = bed.device_counters("c");
+    let old_counts = bed.device_counters("c");
     thread::sleep(Duration::from_millis(500));
-    let leaked_bytes = (bed.device_counters("c") - before).rx_bytes;
+    let leaked_bytes = (bed.device_counters("c") - old_counts).rx_bytes;
     assert!(leaked_bytes < BACKGROUND_BYTES, "{leaked_bytes} bytes at a port without members");
     for numbers in readers.map(Repeater::stop) {
         let gaps = numbers.windows(2).filter(|pair| pair[0].wrapping_add(1) != pair[1]);
@@ -208,9 +208,9 @@ fn hosts_without_group_members_receive_no_multicast() {
         for host in [0, 2] {
             wait_for_members(&bed.on(host), group, &["host-2"]);
         }
-        let before = underlay_rx_bytes(&bed, 2);
-        assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?}");
-        assert!(underlay_rx_bytes(&bed, 2) - before < BACKGROUND_BYTES, "{family:?}");
+        let old_bytes = underlay_rx_bytes(&bed, 2);
+        assert_eq!(from.send_burst(Some(&member)), DATAGRAMS, "{family:?}");
+        assert!(underlay_rx_bytes(&bed, 2) - old_bytes < BACKGROUND_BYTES, "{family:?}");
         let rx_bytes = DeviceCounters::of(bed.container(2), DEVICE).rx_bytes;
         assert!(rx_bytes < BYTES_PER_BURST, "{family:?}: a non-member on a member's host");
         drop(member);
@@ -224,7 +224,7 @@ fn hosts_without_group_members_receive_no_multicast() {
 /// Checks that the first host drops its container's multicast to a group without members, so that none reaches the second host.
 fn check_flood_without_members(bed: &Testbed<Overlay>, family: Family) {
     let before = underlay_rx_bytes(bed, 1);
-    overlay_member(bed, 0, family).flood(None);
+    overlay_member(bed, 0, family).send_burst(None);
     wait_until("the run is dropped", || bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS));
     assert!(underlay_rx_bytes(bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
 }
@@ -253,7 +253,7 @@ fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
                 member.recv(&mut [0; 8]).ok()
             });
             while member.recv(&mut [0; 8]).is_ok() {}
-            assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?} to {port}");
+            assert_eq!(from.send_burst(Some(&member)), DATAGRAMS, "{family:?} to {port}");
             drop(member);
             wait_for_members(&bed.on(0), from.group(), &[]);
         }

@@ -23,8 +23,8 @@ fn start() -> Testbed {
 }
 
 /// Runs `dig` in a port's container, and returns its output lines, sorted.
-fn dig(bed: &Testbed, port: &str, words: &str) -> Vec<String> {
-    let output = bed.netns(port).exec(&format!("dig +tries=1 +time=5 {words}"));
+fn dig(bed: &Testbed, port: &str, arguments: &str) -> Vec<String> {
+    let output = bed.netns(port).exec(&format!("dig +tries=1 +time=5 {arguments}"));
     let mut lines: Vec<String> = output.lines().map(str::to_owned).collect();
     lines.sort();
     lines
@@ -42,9 +42,9 @@ fn resolver_options() -> Vec<String> {
 /// `long` is truncated over UDP, `old` rejects EDNS, `slow` is delayed, and any other gets an address.
 fn start_upstream(bed: &Testbed) -> Arc<AtomicUsize> {
     let queries = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&queries);
+    let query_count = Arc::clone(&queries);
     serve_udp(bed.host().bind_udp(UPSTREAM), move |query, _| {
-        count.fetch_add(1, Ordering::Relaxed);
+        query_count.fetch_add(1, Ordering::Relaxed);
         Some(response(query, false))
     });
     serve_tcp(bed.host().listen(UPSTREAM), |mut stream, _| {
@@ -59,11 +59,11 @@ fn response(query_bytes: &[u8], is_stream: bool) -> Vec<u8> {
     let mut response = request.clone().into_response();
     response.edns = request.edns;
     let name = response.queries[0].name.clone();
-    let kind = name.to_ascii().to_lowercase();
-    if kind.starts_with("slow") {
+    let lowercase_name = name.to_ascii().to_lowercase();
+    if lowercase_name.starts_with("slow") {
         thread::sleep(Duration::from_millis(100));
     }
-    match kind.split('.').next() {
+    match lowercase_name.split('.').next() {
         Some("none") => {
             response.metadata.response_code = ResponseCode::NXDomain;
             let zone = Name::from_ascii("example.").unwrap();
@@ -112,7 +112,7 @@ fn endpoint_names_resolve_only_within_their_network() {
 #[test]
 fn other_names_are_forwarded_to_upstreams_and_cached() {
     let bed = start();
-    let upstream = start_upstream(&bed);
+    let query_count = start_upstream(&bed);
     for options in resolver_options() {
         let lookup = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
         assert_eq!(lookup("www.example"), ["192.0.2.80"], "{options}");
@@ -120,7 +120,7 @@ fn other_names_are_forwarded_to_upstreams_and_cached() {
         let response = dig(&bed, "a", &format!("{options} none.example")).concat();
         assert_contains(&response, "status: NXDOMAIN");
     }
-    let upstream_queries = upstream.load(Ordering::Relaxed);
+    let upstream_queries = query_count.load(Ordering::Relaxed);
     assert_eq!(upstream_queries, 3, "repeated queries are answered from the cache");
     assert_eq!(dig(&bed, "a", "+short @127.0.0.11 old.example"), ["192.0.2.80"]);
 }

@@ -43,15 +43,15 @@ fn group_member(bed: &Testbed<Overlay>, container: usize, family: Family) -> Gro
 /// Makes the Linux bridge answer ARP and ND for heddle's container, as heddle does for the kernel's.
 fn enable_neighbour_suppression(bed: &Testbed<Overlay>) {
     let (plan, device) = (bed.plan(), vxlan::DEVICE);
-    let on_kernel = |command: &str| bed.host(1).exec(command);
-    on_kernel(&format!("bridge link set dev {device} neigh_suppress on"));
-    on_kernel(&format!("bridge fdb replace {} dev {device} master static", plan.mac(0)));
+    let run_on_peer = |command: &str| bed.host(1).exec(command);
+    run_on_peer(&format!("bridge link set dev {device} neigh_suppress on"));
+    run_on_peer(&format!("bridge fdb replace {} dev {device} master static", plan.mac(0)));
     // The bridge holds IPv6 neighbours only if IPv6 is enabled on it. It gets no address.
-    on_kernel("ip link set br0 addrgenmode none");
-    on_kernel("sysctl -q net.ipv6.conf.br0.disable_ipv6=0");
+    run_on_peer("ip link set br0 addrgenmode none");
+    run_on_peer("sysctl -q net.ipv6.conf.br0.disable_ipv6=0");
     for address in plan.addresses(0) {
         let neighbor = format!("{address} lladdr {} dev br0 nud permanent", plan.mac(0));
-        on_kernel(&format!("ip neighbour replace {neighbor}"));
+        run_on_peer(&format!("ip neighbour replace {neighbor}"));
     }
 }
 
@@ -61,10 +61,10 @@ fn assert_no_arp_or_nd_on_underlay(bed: &Testbed<Overlay>) {
         assert_eq!(bed.pings_lost([0, 1], family, 56), 0, "{family:?}");
     }
     let frames = listener.frames().unwrap();
-    let inner: Vec<_> = frames.iter().filter_map(|frame| Tunnelled::parse(frame)).collect();
-    assert!(inner.len() >= 6, "{} frames were captured", inner.len());
+    let inner_frames: Vec<_> = frames.iter().filter_map(|frame| Tunnelled::parse(frame)).collect();
+    assert!(inner_frames.len() >= 6, "{} frames were captured", inner_frames.len());
     for address in [0, 1].into_iter().flat_map(|member| bed.plan().addresses(member)) {
-        let has_request = inner.iter().any(|frame| frame.asks_for(address));
+        let has_request = inner_frames.iter().any(|frame| frame.asks_for(address));
         assert!(!has_request, "ARP or ND for {address} crosses the underlay");
     }
 }
@@ -127,17 +127,17 @@ fn vlan_tags_count_towards_the_overlay_mtu() {
         for family in [0, 1] {
             let [from, to] =
                 [0, 1].map(|member| (plan.mac(member), plan.addresses(member)[family]));
-            let tagged = |bytes: u16| {
-                let frame = datagram_of(from, to, bytes);
-                raw::tagged(&frame[..12], &[(raw::CUSTOMER, 67)], &frame[12..])
+            let tagged_frame = |bytes: u16| {
+                let frame = sized_datagram(from, to, bytes);
+                raw::tagged(&frame[..12], &[(raw::C_TAG, 67)], &frame[12..])
             };
-            let (max_frame, oversized) = (tagged(tagged_mtu), tagged(tagged_mtu + 1));
+            let (max_frame, oversized) = (tagged_frame(tagged_mtu), tagged_frame(tagged_mtu + 1));
             sender.send(&oversized, Offload::PLAIN);
-            let icmp_errors = |frames: &[raw::Frame]| {
+            let find_too_big = |frames: &[raw::Frame]| {
                 frames.iter().find_map(|(frame, _)| parse_too_big(frame, from.1))
             };
-            let replies = sender.receive_until(&[], |frames| icmp_errors(frames).is_some());
-            assert_eq!(icmp_errors(&replies), Some((tagged_mtu, to.1)), "{io} over {outer:?}");
+            let replies = sender.receive_until(&[], |frames| find_too_big(frames).is_some());
+            assert_eq!(find_too_big(&replies), Some((tagged_mtu, to.1)), "{io} over {outer:?}");
             sender.send(&max_frame, Offload::PLAIN);
             let received = receiver
                 .receive_until(&from.0.0, |frames| frames.iter().any(|(f, _)| *f == max_frame));
@@ -186,7 +186,7 @@ const MARKER: &[u8] = b"forged, or as good as that";
 fn check_forged_packets(outer: Family, unknown_peer: &str) {
     let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1).over(outer));
     let (kernel_host, unknown_peer) = (bed.host(1), unknown_peer.parse().unwrap());
-    assign(kernel_host, underlay::DEVICE, &[unknown_peer]);
+    add_addresses(kernel_host, underlay::DEVICE, &[unknown_peer]);
     let socket = |address| kernel_host.wait_for_udp_socket((address, 0));
     let [peer, unknown_peer] = [bed.host_address(1), unknown_peer].map(socket);
     let capture = Listener::open(bed.container(0).netns()).unwrap();
@@ -207,17 +207,17 @@ fn check_forged_packets(outer: Family, unknown_peer: &str) {
     for family in [0, 1] {
         let endpoint = |member: usize| (plan.mac(member), plan.addresses(member)[family]);
         let valid_frame = datagram(endpoint(1), endpoint(0));
-        let forged: [(&UdpSocket, u32, Vec<u8>, &str); 5] = [
+        let forged_packets: [(&UdpSocket, u32, Vec<u8>, &str); 5] = [
             (&unknown_peer, vni, valid_frame.clone(), "unknown_peer"),
             (&peer, vni + 1, valid_frame.clone(), "unknown_vni"),
             (&peer, vni, datagram((unknown_mac, endpoint(1).1), endpoint(0)), "spoofed_remote"),
             (&peer, vni, datagram((plan.mac(0), endpoint(1).1), endpoint(0)), "spoofed_remote"),
             (&peer, vni, datagram((mac, plan.addresses(9)[family]), endpoint(0)), "spoofed_remote"),
         ];
-        for (case, (socket, vni, frame, reason)) in forged.into_iter().enumerate() {
-            let before = bed.on(0).drops(reason);
+        for (case, (socket, vni, frame, reason)) in forged_packets.into_iter().enumerate() {
+            let old_drops = bed.on(0).drops(reason);
             send(socket, vni, &frame);
-            wait_until(&format!("case {case}: {reason}"), || bed.on(0).drops(reason) > before);
+            wait_until(&format!("case {case}: {reason}"), || bed.on(0).drops(reason) > old_drops);
             assert_eq!(count_marked(&capture), 0, "{reason}");
         }
         for (mac, is_known) in [(unknown_mac, false), (plan.mac(0), true)] {
@@ -231,7 +231,7 @@ fn check_forged_packets(outer: Family, unknown_peer: &str) {
 }
 
 /// A frame with a UDP datagram whose IP packet has `bytes` bytes.
-fn datagram_of(from: MacAndIp, to: MacAndIp, bytes: u16) -> Vec<u8> {
+fn sized_datagram(from: MacAndIp, to: MacAndIp, bytes: u16) -> Vec<u8> {
     let header_len = datagram(from, to).len() - MARKER.len() - 14;
     raw::udp_frame(from, to, [67, 257], &vec![67; usize::from(bytes) - header_len])
 }
@@ -257,21 +257,21 @@ fn count_marked(capture: &Listener) -> usize {
 #[test]
 fn tcp_continues_when_the_path_mtu_drops() {
     let bed = Testbed::start(overlay_hosts(&[1, 1]).routed());
-    let path = |host: usize| bed.on(host).show("peers")["peers"][0].clone();
+    let peer_row = |host: usize| bed.on(host).show("peers")["peers"][0].clone();
     for host in [0, 1] {
-        wait_until("the path MTU is known", || path(host)["path"]["state"] == "complete");
-        assert_eq!(path(host)["path"]["mtu"], 1500);
+        wait_until("the path MTU is known", || peer_row(host)["path"]["state"] == "complete");
+        assert_eq!(peer_row(host)["path"]["mtu"], 1500);
     }
     let streams = Streams::start(&bed.pair(0, 1, Family::V4));
-    let sent = || path(0)["tx_bytes"].as_u64().unwrap();
-    wait_until("TCP is under way", || sent() > 1 << 20);
+    let tx_bytes = || peer_row(0)["tx_bytes"].as_u64().unwrap();
+    wait_until("TCP is under way", || tx_bytes() > 1 << 20);
     (0..2).for_each(|host| bed.wire().set_path_mtu(host, 1400).unwrap());
     wait_for_eq("the path MTUs", &[true; 2], || {
-        [0, 1].map(|host| path(host)["path"]["mtu"] == 1400)
+        [0, 1].map(|host| peer_row(host)["path"]["mtu"] == 1400)
     });
-    let before = sent();
-    wait_until("TCP continues", || sent() > before + (1 << 20));
-    assert_eq!(path(0)["mtu"], 1350);
+    let old_tx_bytes = tx_bytes();
+    wait_until("TCP continues", || tx_bytes() > old_tx_bytes + (1 << 20));
+    assert_eq!(peer_row(0)["mtu"], 1350);
     streams.stop();
 }
 

@@ -11,8 +11,8 @@ fn a_container_moves_from_host_to_host() {
         let moved_container = 2;
         for host in [2, 0] {
             let other_pairs = [[0, 4], [4, 3], [3, 1]];
-            let flows = other_pairs.map(|pair| paced(&bed, pair, outer));
-            bed.relocate(moved_container, host);
+            let flows = other_pairs.map(|pair| start_flow(&bed, pair, outer));
+            bed.move_container(moved_container, host);
             for from in [1, 3, 5] {
                 wait_for_replies(&bed, [from, moved_container]);
             }
@@ -40,10 +40,10 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
         let address = ip(if outer == Family::V4 { "192.0.2.67" } else { "2001:db8::67" });
         let mut plan = overlay_pair(outer, io).host(HostKind::Heddle, 1);
         let mut bed = Testbed::start(plan.clone());
-        assign(bed.host(1), underlay::DEVICE, &[address]);
+        add_addresses(bed.host(1), underlay::DEVICE, &[address]);
         // The kernel repeats a neighbour solicitation only once a second.
         [0, 2].into_iter().for_each(|neighbour| bed.host(neighbour).wait_for_ping(address));
-        let other_flow = paced(&bed, [0, 2], Family::V4);
+        let other_flow = start_flow(&bed, [0, 2], Family::V4);
         plan.renumbered.insert(1, address);
         bed.reload(plan);
         let pairs = [[0, 1], [2, 1], [1, 0]];
@@ -71,7 +71,7 @@ fn overlay_traffic_is_forwarded_with_several_worker_threads() {
 }
 
 /// Starts a flow of one datagram per millisecond.
-fn paced(bed: &Testbed<Overlay>, [from, to]: [usize; 2], family: Family) -> Paced {
+fn start_flow(bed: &Testbed<Overlay>, [from, to]: [usize; 2], family: Family) -> Paced {
     Paced::start(&bed.pair(from, to, family), Duration::from_millis(1))
 }
 

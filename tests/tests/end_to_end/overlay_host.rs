@@ -12,8 +12,7 @@ fn start(encryption: Option<Encryption>, network: &str) -> Testbed<Overlay> {
     let plan = overlay_hosts(&[1, 1]).with(|plan| plan.encryption = encryption);
     let ports = [format!("{PORT}/tcp"), format!("{PORT}/udp")];
     let backends = [json!({ "address": plan.addresses(1)[0] })];
-    let service =
-        service_table("back", json!({ "vip": VIP, "ports": ports, "backends": backends }));
+    let service = service_toml("back", json!({ "vip": VIP, "ports": ports, "backends": backends }));
     let bed = Testbed::start(plan.with_network(network).with_tables(&service));
     if encryption.is_some() {
         bed.wait_for_keys();
@@ -49,12 +48,12 @@ fn hosts_reach_containers_and_vips_on_any_host() {
             (0..2).for_each(|host| bed.host(host).nft(&rules));
         }
         let [ipv4, ipv6] = bed.plan().addresses(1).map(|ip| ip.to_string());
-        let rows = [(&*ipv4, GATEWAYS[0]), (&ipv6, GATEWAYS[1]), (VIP, GATEWAYS[0])];
+        let cases = [(&*ipv4, GATEWAYS[0]), (&ipv6, GATEWAYS[1]), (VIP, GATEWAYS[0])];
         let mut streams = Vec::new();
         for host in [0, 1].map(|number| bed.host(number).netns()) {
-            streams.extend(rows.map(|(server, source)| assert_reaches(host, server, source)));
+            streams.extend(cases.map(|(server, source)| assert_reaches(host, server, source)));
         }
-        rows.iter().for_each(|(server, _)| bulk_echo(bed.host(0), (server, PORT)));
+        cases.iter().for_each(|(server, _)| bulk_echo(bed.host(0), (server, PORT)));
         for (server, payload) in [&ipv4, &ipv6].into_iter().flat_map(|to| [(to, 56), (to, 4000)]) {
             bed.host(0).assert_pings(server.parse().unwrap(), payload);
         }

@@ -101,8 +101,8 @@ fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, UdpPair) {
         );
         bed.host(0).sh(&format!("nft '{table}'"));
     }
-    let datagrams = UdpPair::open(&bed);
-    (bed, datagrams)
+    let udp_pair = UdpPair::open(&bed);
+    (bed, udp_pair)
 }
 
 #[test]
@@ -122,10 +122,10 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
         (0, route("add"), route("delete")),
     ] {
         wait_until("the datagrams are offloaded", || {
-            let before = bed.on(0).total("workers", "packets");
+            let old_packets = bed.on(0).total("workers", "packets");
             let counts = datagrams.firewall_counts(&bed);
             assert!(counts.iter().all(|counts| *counts >= EXCHANGES), "{counts:?}");
-            bed.on(0).total("workers", "packets") - before < EXCHANGES / 4
+            bed.on(0).total("workers", "packets") - old_packets < EXCHANGES / 4
         });
         bed.host(0).sh(&change);
         assert!(!datagrams.arrives(from, Duration::from_millis(150)), "{change}");
@@ -135,21 +135,21 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
 
 #[test]
 fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
-    const SENT: u64 = 20_000;
+    const DATAGRAMS: u64 = 20_000;
     let mut bed = start(plan(Family::V4, HostKind::Kernel));
     // A TCP connection resolves the neighbours without creating an offloaded UDP flow.
     drop(connect(&bed, Family::V4));
     let pid = bed.switch(0).pid();
     let target = (bed.plan().addresses(0)[0], ECHO_PORT);
     let socket = bed.container(1).bind_udp("0.0.0.0:0");
-    let before = bed.on(0).total("peers", "rx_packets");
+    let old_packets = bed.on(0).total("peers", "rx_packets");
     bed.host(0).sh(&format!(
         "kill -STOP {pid}; while grep -qv ') T ' /proc/{pid}/task/*/stat; do :; done"
     ));
-    let sent = (0..SENT).filter(|_| socket.send_to(b"x", target).is_ok()).count();
+    let sent = (0..DATAGRAMS).filter(|_| socket.send_to(b"x", target).is_ok()).count();
     bed.host(0).sh(&format!("kill -CONT {pid}"));
     wait_until("every datagram is forwarded or counted", || {
-        let forwarded = bed.on(0).total("peers", "rx_packets") - before;
+        let forwarded = bed.on(0).total("peers", "rx_packets") - old_packets;
         let lost = bed.on(0).drops("queue_full");
         lost > 0 && forwarded + lost >= sent as u64
     });

@@ -3,7 +3,7 @@
 
 use perf::lab::ovs::Ovs;
 use tests::prelude::*;
-use tests::raw::{CUSTOMER, Tag, test_frame};
+use tests::raw::{C_TAG, Tag, test_frame};
 
 /// A VLAN ID, with the names of heddle's container and of Open vSwitch's.
 type Vlan = (u16, &'static str, &'static str);
@@ -28,7 +28,7 @@ fn vlans_interoperate_with_open_vswitch_over_af_packet() {
     check_traffic(&bed, &peers);
     assert_eq!(bed.drops("port_failed"), failed_at_start);
     for (index, (socket, _)) in sockets.iter_mut().enumerate() {
-        assert_eq!(socket.take(&MAC_PREFIX), [], "to {index}");
+        assert_eq!(socket.take_queued(&MAC_PREFIX), [], "to {index}");
     }
 }
 
@@ -51,12 +51,12 @@ fn plan(io: &str, anti_spoof: bool) -> Plan {
 }
 
 /// The bytes of each transfer, with an odd remainder. Open vSwitch can buffer only a few GSO packets.
-pub(super) const BYTES: u64 = (512 << 10) + 67;
+pub(super) const TRANSFER_BYTES: u64 = (512 << 10) + 67;
 
 /// Starts heddle and Open vSwitch on one link. Also returns the containers behind Open vSwitch.
 fn start(plan: Plan) -> (Testbed, Ovs, Vec<Container>) {
     let mut bed = Testbed::prepare(plan);
-    let (ovs, peers) = start_ovs(&bed, (&bed.add_lan(1500, &[]), WIRE), &VLANS);
+    let (ovs, peers) = start_ovs(&bed, (&bed.add_lan(1500, &[]), NIC_PEER), &VLANS);
     bed.launch_with_parent();
     (bed, ovs, peers)
 }
@@ -73,7 +73,7 @@ pub(super) fn start_ovs(
     ovs.plug(device, &["vlan_mode=native-untagged", "tag=1", &format!("trunks={tagged}")]).unwrap();
     let peers = Vec::from_iter((1..).zip(vlans).map(|(network, (vid, _, name))| {
         let peer = ovs.station(bed.lab(), host, name, &[&format!("tag={vid}")]).unwrap();
-        assign(&peer, DEVICE, &Plan::addresses_of(network, PEER_LAST_OCTET));
+        add_addresses(&peer, DEVICE, &Plan::addresses_of(network, PEER_LAST_OCTET));
         peer
     }));
     (ovs, peers)
@@ -126,7 +126,7 @@ const MAC_PREFIX: [u8; 4] = [2, 0x67, 0, 3];
 fn broadcast_frame(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
     let [case, vid_byte] = [sender.to_le_bytes()[0], vid.to_le_bytes()[0]];
     let [a, b, c, d] = MAC_PREFIX;
-    let tag: &[Tag] = if to.is_none() && vid != 1 { &[(CUSTOMER, vid)] } else { &[] };
+    let tag: &[Tag] = if to.is_none() && vid != 1 { &[(C_TAG, vid)] } else { &[] };
     test_frame([[0xff; 6], [a, b, c, d, case, vid_byte]], sender, tag)
 }
 
@@ -143,9 +143,9 @@ fn check_traffic(bed: &Testbed, peers: &[Container]) {
 }
 
 fn check_tcp(bed: &Testbed, port: &str, pair: &Pair<'_>, direction: Direction) {
-    let before = bed.device_counters(port);
-    let result = transfer(pair, 1, BYTES, direction);
-    let counters = bed.device_counters(port) - before;
+    let old_counts = bed.device_counters(port);
+    let result = transfer(pair, 1, TRANSFER_BYTES, direction);
+    let counters = bed.device_counters(port) - old_counts;
     let (sent, received) =
         (counters.tx_bytes / counters.tx_packets, counters.rx_bytes / counters.rx_packets);
     let sizes = format!("{sent} bytes per packet sent, {received} received");

@@ -2,10 +2,10 @@
 
 use etherparse::PacketBuilder;
 use tests::prelude::*;
-use tests::raw::{CUSTOMER, SERVICE, Tag, tagged};
+use tests::raw::{C_TAG, S_TAG, Tag, tagged};
 
 const ECHO_PORT: u16 = 7001;
-const EXCHANGES: u64 = 200;
+const ROUND_TRIPS: u64 = 200;
 
 /// The container `a` on the untagged LAN, and `b` in VLAN 10.
 fn plan() -> Plan {
@@ -35,19 +35,19 @@ fn the_kernel_forwards_to_and_from_the_lan_and_the_parent_is_restored() {
     let (mut bed, _outside) = start();
     for family in Family::BOTH {
         let mut stream = open_offloaded(&bed, family);
-        let before = bed.total("ports", "rx_packets");
-        bed.worker_packets(&mut stream, EXCHANGES);
-        assert!(bed.total("ports", "rx_packets") - before >= 2 * EXCHANGES);
+        let old_packets = bed.total("ports", "rx_packets");
+        bed.worker_packets(&mut stream, ROUND_TRIPS);
+        assert!(bed.total("ports", "rx_packets") - old_packets >= 2 * ROUND_TRIPS);
         echo::bulk_echo(bed.netns("a"), (&Plan::address_of(1, 100, family).to_string(), ECHO_PORT));
     }
-    let state = |bed: &Testbed| {
+    let nic_state = |bed: &Testbed| {
         let text = bed.host().sh(&format!("ip link show {NIC}; tc qdisc show dev {NIC}"));
         ["PROMISC", "clsact"].map(|word| text.contains(word))
     };
-    assert_eq!(state(&bed), [true; 2]);
+    assert_eq!(nic_state(&bed), [true; 2]);
     bed.restart(Exit::Killed);
     bed.reload(Plan::new());
-    wait_until("the parent is restored", || state(&bed) == [false; 2]);
+    wait_until("the parent is restored", || nic_state(&bed) == [false; 2]);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
     let (bed, _outside) = start();
     let mut stream = open_offloaded(&bed, Family::V4);
     bed.host().sh(&format!("tc qdisc delete dev {NIC} clsact"));
-    assert!(bed.worker_packets(&mut stream, EXCHANGES) >= EXCHANGES);
+    assert!(bed.worker_packets(&mut stream, ROUND_TRIPS) >= ROUND_TRIPS);
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
         frame.resize(if is_inbound { 56 } else { frame.len() }, 0);
         tagged(&frame[..12], tags, &frame[12..])
     };
-    let mut ends = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), WIRE)];
+    let mut ends = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), NIC_PEER)];
     let mut check = |is_inbound: bool, sent: &[Tag], received: &[Tag]| {
         let (from, source) = if is_inbound { (1, lan_mac) } else { (0, endpoint_mac) };
         let (expected, before) = (frame(is_inbound, received), bed.total("flows", "packets"));
@@ -96,24 +96,24 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
             ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
             bed.total("flows", "packets") > before
         });
-        while !ends[1 - from].take(&source).is_empty() {}
+        while !ends[1 - from].take_queued(&source).is_empty() {}
         ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
         let is_marked = |(frame, _): &(Vec<u8>, _)| frame.windows(6).any(|part| part == b"padded");
         let frames = ends[1 - from].receive_until(&source, |queued| queued.iter().any(is_marked));
         assert_eq!(frames.into_iter().rfind(is_marked).map(|(frame, _)| frame), Some(expected));
     };
-    check(true, &[(CUSTOMER, 10)], &[]);
-    check(true, &[(SERVICE, 0xe00a)], &[]);
-    check(false, &[], &[(CUSTOMER, 10)]);
+    check(true, &[(C_TAG, 10)], &[]);
+    check(true, &[(S_TAG, 0xe00a)], &[]);
+    check(false, &[], &[(C_TAG, 10)]);
     // The same flow in another VLAN must not match the offloaded one.
-    ends[1].send(&frame(true, &[(CUSTOMER, 30)]), Offload::PLAIN);
+    ends[1].send(&frame(true, &[(C_TAG, 30)]), Offload::PLAIN);
     wait_until("the frame is dropped", || bed.drops("unknown_vlan") == 1);
 }
 
 #[test]
 fn macs_learned_on_a_parent_are_flushed_when_it_is_deleted() {
     let (bed, outside) = start();
-    let lan_mac = outside.link(WIRE).unwrap().mac.to_string();
+    let lan_mac = outside.link(NIC_PEER).unwrap().mac.to_string();
     let is_learned = || bed.show("fdb").to_string().contains(&lan_mac);
     drop(open_offloaded(&bed, Family::V4));
     assert!(is_learned());

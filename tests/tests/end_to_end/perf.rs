@@ -7,23 +7,23 @@ use tests::prelude::*;
 const FRAMES: u32 = 245;
 
 fn perf(arguments: &(impl Args + ?Sized)) -> String {
-    stdout_of(Command::new(heddle()).arg("perf").args(arguments.words()))
+    stdout_of(Command::new(heddle()).arg("perf").args(arguments.to_args()))
 }
 
 /// Runs `heddle perf`, and parses its JSON report.
-fn document(arguments: &(impl Args + ?Sized)) -> Document {
+fn perf_report(arguments: &(impl Args + ?Sized)) -> Document {
     serde_json::from_str(&perf(arguments)).unwrap()
 }
 
-fn value(document: &Document, quantity: &str) -> f64 {
-    let figure = document.figures.iter().find(|figure| figure.key.quantity == quantity);
-    figure.unwrap_or_else(|| panic!("{quantity}: {document}")).values[0]
+fn measurement(document: &Document, quantity: &str) -> f64 {
+    let entry = document.figures.iter().find(|figure| figure.key.quantity == quantity);
+    entry.unwrap_or_else(|| panic!("{quantity}: {document}")).values[0]
 }
 
 /// A testbed, and the arguments of `heddle perf gen` for sending from `a` to `b`.
 struct Generator {
     bed: Testbed,
-    words: String,
+    arguments: String,
 }
 
 impl Generator {
@@ -31,15 +31,15 @@ impl Generator {
         let bed = Testbed::start(Plan::pair("").of(kind));
         let [from, to] = ["a", "b"].map(|port| bed.container(port).path());
         let [source, destination] = ["a", "b"].map(|port| bed.address(port, Family::V4));
-        let words = format!(
+        let arguments = format!(
             "--to {DEVICE} --to-netns {from} --from {DEVICE} --from-netns {to} \
              --source {source} --destination {destination} --count {FRAMES} --size 67"
         );
-        Self { bed, words }
+        Self { bed, arguments }
     }
 
     fn send(&self, options: &[&str]) -> Document {
-        document(&[&["gen", "--json"], &self.words.words()[..], options].concat())
+        perf_report(&[&["gen", "--json"], &self.arguments.to_args()[..], options].concat())
     }
 }
 
@@ -51,15 +51,15 @@ fn the_generator_reports_received_and_lost_frames() {
         &["--rate", "20kpps", "--engine", "af-packet", "--burst", "7"],
     ] {
         let report = generator.send(options);
-        assert!(value(&report, "received") > 0.0, "{report}");
+        assert!(measurement(&report, "received") > 0.0, "{report}");
         for quantity in ["lost", "reordered", "duplicates", "corrupt"] {
-            assert!(value(&report, quantity).abs() < 0.5, "{quantity}: {report}");
+            assert!(measurement(&report, quantity).abs() < 0.5, "{quantity}: {report}");
         }
     }
     // Anti-spoofing drops frames with a forged source MAC, so the generator reports them as lost.
     let forged_report = generator.send(&["--rate", "1kpps", "--source-mac", "02:00:00:00:00:67"]);
-    assert!(value(&forged_report, "received").abs() < 1e-9, "{forged_report}");
-    assert!(value(&forged_report, "lost") >= f64::from(FRAMES), "{forged_report}");
+    assert!(measurement(&forged_report, "received").abs() < 1e-9, "{forged_report}");
+    assert!(measurement(&forged_report, "lost") >= f64::from(FRAMES), "{forged_report}");
     assert!(generator.bed.can_ping("b", "a", Family::V4), "the containers have their devices back");
 }
 
@@ -74,7 +74,7 @@ fn a_capture_is_replayed_with_its_original_timing() {
     for speed in [0.5, 1.0, 4.0] {
         let report =
             generator.send(&["--replay", path.to_str().unwrap(), "--speed", &speed.to_string()]);
-        assert!(value(&report, "lost").abs() < 0.5, "{report}");
+        assert!(measurement(&report, "lost").abs() < 0.5, "{report}");
         assert!(report.seconds >= 0.3 / speed, "{report}");
     }
 }
@@ -82,8 +82,8 @@ fn a_capture_is_replayed_with_its_original_timing() {
 #[test]
 fn the_throughput_search_runs_on_in_memory_ports() {
     let _lock = TestLock::acquire();
-    let report = document("search --engine memory --trial 20ms --sum 20ms --width 0.3 --json");
-    assert!(value(&report, "lower bound") > 0.0, "{report}");
+    let report = perf_report("search --engine memory --trial 20ms --sum 20ms --width 0.3 --json");
+    assert!(measurement(&report, "lower bound") > 0.0, "{report}");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn compare_writes_a_report_with_all_available_baselines() {
 #[test]
 fn the_pairs_option_compares_heddle_only_with_the_main_baseline() {
     let _lock = TestLock::acquire();
-    let report = document(&["compare", "egress", "--pairs", "6", "--json"]);
+    let report = perf_report(&["compare", "egress", "--pairs", "6", "--json"]);
     let subjects: Vec<_> = report.figures.iter().map(|figure| &*figure.key.subject).collect();
     assert_eq!(subjects, [HEDDLE, "Linux bridge, nftables"].repeat(3), "{report}");
     assert!(report.figures.iter().all(|figure| figure.values.len() == 6), "{report}");
@@ -139,7 +139,7 @@ fn selected_application_rows_are_measured_in_pairs_and_charted() {
     let mut arguments = vec!["compare", "apps", "--pairs", "6", "--json"];
     arguments.extend(["--report", directory.path().to_str().unwrap()]);
     arguments.extend(rows.iter().flat_map(|row| ["--rows", row]));
-    let report = document(&arguments[..]);
+    let report = perf_report(&arguments[..]);
     // Three measurements per row: heddle's, the kernel's, and the idle CPU use of that row's topology.
     assert_eq!(report.figures.len(), 3 * rows.len(), "{report}");
     for (figures, row) in report.figures.chunks(3).zip(rows) {
@@ -156,7 +156,7 @@ fn selected_application_rows_are_measured_in_pairs_and_charted() {
 #[test]
 fn limits_are_measured_and_shown_with_their_targets() {
     let _lock = TestLock::acquire();
-    let report = document(&["limits", "--quick", "--json"]);
+    let report = perf_report(&["limits", "--quick", "--json"]);
     let target = |workload: &str| {
         let figure = report.figures.iter().find(|figure| figure.key.workload == workload);
         figure.unwrap_or_else(|| panic!("no {workload}: {report}")).target
@@ -170,7 +170,7 @@ fn limits_are_measured_and_shown_with_their_targets() {
 #[test]
 fn deadlines_are_measured_and_shown_with_their_targets() {
     let _lock = TestLock::acquire();
-    let report = document(&["deadlines", "control", "--quick", "--json"]);
+    let report = perf_report(&["deadlines", "control", "--quick", "--json"]);
     let targets: Vec<_> = report.figures.iter().map(|figure| figure.target).collect();
     assert_eq!(targets, [10.0, 500.0, 100.0].map(Some), "{report}");
     assert!(report.figures.iter().all(|figure| figure.values[0] > 0.0), "{report}");

@@ -3,7 +3,7 @@
 use tests::prelude::*;
 
 const CURL: &str = "curl --silent --fail-with-body --unix-socket /run/heddle/heddle.sock";
-const TABLE: &str = "http://heddle/v1/networks/web/records/routes";
+const TABLE_URL: &str = "http://heddle/v1/networks/web/records/routes";
 
 fn put(host: &Machine, url: &str, value: &str) -> Output {
     host.try_run(&format!("{CURL} -X PUT --data '{{\"value\": \"{value}\"}}' {url}"))
@@ -14,7 +14,7 @@ fn wait_for_records(host: &Machine, records: &[[&str; 3]]) {
     let record =
         |[key, host, value]: &[&str; 3]| json!({ "key": key, "host": host, "value": value });
     let expected = json!({ "records": records.iter().map(record).collect::<Vec<_>>() });
-    host.retry(&format!("{CURL} {TABLE} | grep -xF '{expected}'"));
+    host.retry(&format!("{CURL} {TABLE_URL} | grep -xF '{expected}'"));
 }
 
 #[test]
@@ -27,13 +27,13 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
     a.run("for name in web db; do heddle network create $name --driver overlay || exit; done");
     b.retry("heddle network inspect web && heddle network inspect db");
 
-    assert!(put(a, &format!("{TABLE}/k"), "from a").status.success());
-    a.spawn("watch", &format!("{CURL} --no-buffer {TABLE}?watch=true"));
+    assert!(put(a, &format!("{TABLE_URL}/k"), "from a").status.success());
+    a.spawn("watch", &format!("{CURL} --no-buffer {TABLE_URL}?watch=true"));
     a.retry("grep synced /var/log/watch");
     for (url, value) in [
-        (format!("{TABLE}/k"), "from b"),
-        (format!("{TABLE}2/k"), "another table"),
-        (format!("{}/k", TABLE.replace("web", "db")), "another network"),
+        (format!("{TABLE_URL}/k"), "from b"),
+        (format!("{TABLE_URL}2/k"), "another table"),
+        (format!("{}/k", TABLE_URL.replace("web", "db")), "another network"),
     ] {
         assert!(put(b, &url, value).status.success());
     }
@@ -48,7 +48,7 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
     wait_for_events(4);
     b.start_heddle();
     wait_for_events(5);
-    a.run(&format!("{CURL} -X DELETE {TABLE}/k && ! {CURL} -X DELETE {TABLE}/k"));
+    a.run(&format!("{CURL} -X DELETE {TABLE_URL}/k && ! {CURL} -X DELETE {TABLE_URL}/k"));
     wait_for_records(b, &[record_b]);
     wait_for_events(6);
     b.run("heddle cluster leave");
@@ -57,15 +57,15 @@ fn plugin_records_are_replicated_and_withdrawn_when_their_host_fails() {
     assert_eq!(events, "put synced put delete put delete delete");
 
     for (url, value, reason) in [
-        (format!("{TABLE}/k"), "v".repeat(1025), "at most 1024 bytes"),
-        (format!("{TABLE}/k%20"), String::new(), "letters"),
-        (format!("{}/k", TABLE.replace("web", "none")), String::new(), "not in a network"),
+        (format!("{TABLE_URL}/k"), "v".repeat(1025), "at most 1024 bytes"),
+        (format!("{TABLE_URL}/k%20"), String::new(), "letters"),
+        (format!("{}/k", TABLE_URL.replace("web", "none")), String::new(), "not in a network"),
     ] {
         let output = put(a, &url, &value);
         assert!(String::from_utf8_lossy(&output.stdout).contains(reason), "{output:?}");
     }
-    assert!(put(a, &format!("{TABLE}/k"), "old").status.success());
+    assert!(put(a, &format!("{TABLE_URL}/k"), "old").status.success());
     a.run("heddle network rm web && heddle network create web --driver overlay");
-    assert!(put(a, &format!("{TABLE}2/k"), "new").status.success());
+    assert!(put(a, &format!("{TABLE_URL}2/k"), "new").status.success());
     wait_for_records(a, &[]);
 }

@@ -9,7 +9,7 @@ use super::cgroup::Cgroup;
 use super::tutorial::{SYSTEMD, run_blocks};
 
 /// Installs Podman from `$root`, and imports an image that replies with its host name.
-const INSTALL: &str = r#"
+const INSTALL_SCRIPT: &str = r#"
     set -e
     printf '#!/bin/sh\nexec in-cgroup %s "$@"\n' "$root/usr/bin/podman" > /usr/local/bin/podman
     chmod +x /usr/local/bin/podman
@@ -51,7 +51,7 @@ impl Podman {
         let root = env::var("HEDDLE_PODMAN").expect("`tests/run podman` unpacks Podman");
         let podman = Self { bed: Testbed::lan(), cgroup: Cgroup::new(), driver };
         podman.cgroup.mount(podman.host());
-        podman.run(&format!("root='{root}'\n{INSTALL}"));
+        podman.run(&format!("root='{root}'\n{INSTALL_SCRIPT}"));
         // Fakes systemd only for heddle's driver: with the bridge driver, netavark would try to start its DNS server through the fake.
         if driver == "heddle" {
             podman.run(SYSTEMD);
@@ -76,13 +76,13 @@ impl Podman {
     }
 
     /// Creates a network, and returns its subnets.
-    fn network(&self, name: &str, flags: &str) -> String {
+    fn create_network(&self, name: &str, flags: &str) -> String {
         self.run(&format!("podman network create -d {} {flags} {name}", self.driver));
         let format = "{{range .Subnets}}{{.Subnet}} {{end}}";
         self.run(&format!("podman network inspect -f '{format}' {name}"))
     }
 
-    fn container(&self, name: &str, flags: &str) {
+    fn run_container(&self, name: &str, flags: &str) {
         self.run(&format!("podman run -d --name {name} --hostname {name} {flags} busybox"));
     }
 
@@ -91,7 +91,7 @@ impl Podman {
         self.host().retry(&format!("timeout 10 podman exec {container} wget -qO- {address}"))
     }
 
-    fn assert_unknown(&self, container: &str, name: &str) {
+    fn assert_unresolved(&self, container: &str, name: &str) {
         let line = format!("podman exec {container} wget -qO- {name}.dns.podman.");
         self.host()
             .retry(&format!("! timeout 10 {line} 2> /tmp/error && grep 'bad address' /tmp/error"));
@@ -109,22 +109,22 @@ fn the_commands_of_the_manual_work() {
 }
 
 test_cases! {
-    #[ignore = "slow"] heddle_serves_containers_in_two_networks: two_networks("heddle"),
-    #[ignore = "slow"] the_bridge_serves_containers_in_two_networks: two_networks("bridge"),
-    #[ignore = "slow"] heddle_serves_pods: pods("heddle"),
-    #[ignore = "slow"] the_bridge_serves_pods: pods("bridge"),
-    #[ignore = "slow"] heddle_assigns_and_reuses_subnets: subnets("heddle"),
-    #[ignore = "slow"] the_bridge_assigns_and_reuses_subnets: subnets("bridge"),
+    #[ignore = "slow"] heddle_serves_containers_in_two_networks: check_two_networks("heddle"),
+    #[ignore = "slow"] the_bridge_serves_containers_in_two_networks: check_two_networks("bridge"),
+    #[ignore = "slow"] heddle_serves_pods: check_pods("heddle"),
+    #[ignore = "slow"] the_bridge_serves_pods: check_pods("bridge"),
+    #[ignore = "slow"] heddle_assigns_and_reuses_subnets: check_subnets("heddle"),
+    #[ignore = "slow"] the_bridge_assigns_and_reuses_subnets: check_subnets("bridge"),
 }
 
-fn two_networks(driver: &'static str) {
+fn check_two_networks(driver: &'static str) {
     let podman = Podman::start(driver);
-    podman.network("front", "");
-    podman.network("back", "--subnet 10.67.0.0/24");
-    podman.network("vault", "--internal");
-    podman.container("proxy", "--network front");
-    podman.container("db", "--network back --network-alias sql");
-    podman.container("app", "--network front --network back:ip=10.67.0.67 -p 8080:80");
+    podman.create_network("front", "");
+    podman.create_network("back", "--subnet 10.67.0.0/24");
+    podman.create_network("vault", "--internal");
+    podman.run_container("proxy", "--network front");
+    podman.run_container("db", "--network back --network-alias sql");
+    podman.run_container("app", "--network front --network back:ip=10.67.0.67 -p 8080:80");
     let assert_is_in_both = || {
         for (name, reply) in [("proxy", "proxy"), ("db.dns.podman", "db"), ("sql", "db")] {
             assert_eq!(podman.fetch("app", name), reply);
@@ -133,18 +133,18 @@ fn two_networks(driver: &'static str) {
         assert_eq!(podman.fetch_from_lan(8080), "app");
     };
     assert_is_in_both();
-    podman.assert_unknown("proxy", "db");
+    podman.assert_unresolved("proxy", "db");
 
     let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.MacAddress}} {{end}}";
     let addresses = || podman.run(&format!("podman inspect -f '{format}' app"));
-    let before = addresses();
+    let old_addresses = addresses();
     podman.run("podman network reload app");
-    assert_eq!(addresses(), before);
+    assert_eq!(addresses(), old_addresses);
     assert_is_in_both();
 
     for (network, lost, kept) in [("front", "proxy", "db"), ("back", "db", "proxy")] {
         podman.run(&format!("podman network disconnect {network} app"));
-        podman.assert_unknown("app", lost);
+        podman.assert_unresolved("app", lost);
         assert_eq!(podman.fetch("app", kept), kept);
         assert_eq!(podman.fetch_from_lan(8080), "app");
         podman.run(&format!("podman network connect {network} app"));
@@ -152,18 +152,18 @@ fn two_networks(driver: &'static str) {
     }
 
     podman.run("podman rm -f app");
-    podman.container("next", "--network vault -p 8080:80");
+    podman.run_container("next", "--network vault -p 8080:80");
     podman.run("podman network connect front next");
     assert_eq!(podman.fetch_from_lan(8080), "next");
     assert_eq!(podman.fetch("next", "proxy"), "proxy");
 }
 
-fn pods(driver: &'static str) {
+fn check_pods(driver: &'static str) {
     let podman = Podman::start(driver);
-    podman.network("front", "");
+    podman.create_network("front", "");
     podman.run("podman pod create --name shop --network front -p 8080:80");
     podman.run("podman run -d --pod shop --name server busybox");
-    podman.container("client", "--network front");
+    podman.run_container("client", "--network front");
     for _ in 0..2 {
         assert_eq!(podman.fetch("client", "shop"), "shop");
         assert_eq!(podman.fetch("server", "client.dns.podman"), "client");
@@ -172,21 +172,21 @@ fn pods(driver: &'static str) {
     }
 }
 
-fn subnets(driver: &'static str) {
+fn check_subnets(driver: &'static str) {
     let podman = Podman::start(driver);
     podman.run("ip address add 10.89.0.1/24 dev eth0 && podman network create -d bridge idle");
-    assert_eq!(podman.network("first", ""), "10.89.2.0/24");
-    assert_eq!(podman.network("second", ""), "10.89.3.0/24");
+    assert_eq!(podman.create_network("first", ""), "10.89.2.0/24");
+    assert_eq!(podman.create_network("second", ""), "10.89.3.0/24");
     let assert_works = |network: &str| {
-        podman.container("web", &format!("--network {network} -p 8080:80"));
+        podman.run_container("web", &format!("--network {network} -p 8080:80"));
         assert_eq!(podman.fetch_from_lan(8080), "web");
         let address = podman.run("podman exec web hostname -i");
         assert_eq!(podman.host().retry(&format!("curl -sf -m 3 {address}")), "web");
     };
     assert_works("first");
     podman.run("podman network rm -f first second");
-    assert_eq!(podman.network("first", "--subnet 10.66.0.0/24"), "10.66.0.0/24");
-    podman.network("third", "--subnet 10.89.2.0/24");
+    assert_eq!(podman.create_network("first", "--subnet 10.66.0.0/24"), "10.66.0.0/24");
+    podman.create_network("third", "--subnet 10.89.2.0/24");
     assert_works("third");
     podman.host().retry("podman network create -d bridge --subnet 10.89.3.0/24 fourth");
 }
@@ -196,15 +196,15 @@ fn subnets(driver: &'static str) {
 fn networks_that_were_removed_while_heddle_was_stopped_are_replaced() {
     let podman = Podman::start("heddle");
     podman.run("heddle network create --subnet 10.68.0.0/24 own");
-    podman.network("own", "");
-    podman.network("kept", "--subnet 10.65.0.0/24");
-    podman.network("name", "--subnet 10.66.0.0/24");
-    podman.network("subnet", "--subnet 10.67.0.0/24");
+    podman.create_network("own", "");
+    podman.create_network("kept", "--subnet 10.65.0.0/24");
+    podman.create_network("name", "--subnet 10.66.0.0/24");
+    podman.create_network("subnet", "--subnet 10.67.0.0/24");
     podman.run("heddle stop && podman network rm own name subnet");
     podman.host().retry("! pidof heddle");
     podman.run("systemctl restart heddle.service");
-    assert_eq!(podman.network("name", "--subnet 10.64.0.0/14"), "10.64.0.0/14");
-    assert_eq!(podman.network("own", ""), "10.68.0.0/24");
+    assert_eq!(podman.create_network("name", "--subnet 10.64.0.0/14"), "10.64.0.0/14");
+    assert_eq!(podman.create_network("own", ""), "10.68.0.0/24");
     let names = podman.run("heddle show networks | awk '$2 == \"api\" { print $1 }'");
     assert_eq!(names, "kept\nname\nown");
 }

@@ -17,7 +17,7 @@ fn is_denied(bed: &Testbed, from: &str, to: (IpAddr, u16)) -> bool {
     !bed.netns(from).can_connect(to, DENY_TIMEOUT)
 }
 
-fn hits(bed: &Testbed, rule: &str) -> u64 {
+fn rule_hits(bed: &Testbed, rule: &str) -> u64 {
     bed.row("rules", "rule", rule).expect(rule)["hits"].as_u64().unwrap()
 }
 
@@ -37,24 +37,24 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
         assert_eq!(tcp_greeting(bed.netns("b"), (a, 80)), (80, b));
         connect(bed.netns("probe"), (b, 81)).expect("the ACL does not affect other ports");
     }
-    assert!(hits(&bed, "deny tcp to b port 81") >= 2);
-    assert_eq!(hits(&bed, "allow tcp from b port 80"), 2);
+    assert!(rule_hits(&bed, "deny tcp to b port 81") >= 2);
+    assert_eq!(rule_hits(&bed, "allow tcp from b port 80"), 2);
 
     // Open connections are evaluated again. `a` opened this one, and the new ACL still allows that.
     let mut outbound = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
     bed.reload(plan("acl = \"allow tcp to b port 80\""));
-    let echo = |stream: &mut TcpStream| {
+    let is_echoed = |stream: &mut TcpStream| {
         stream.set_read_timeout(Some(DENY_TIMEOUT)).unwrap();
         stream.write_all(b"67").and_then(|()| stream.read_exact(&mut [0; 2])).is_ok()
     };
     round_trip(&mut outbound);
     bed.reload(plan("acl = []"));
-    wait_until("the rules are in force", || !echo(&mut outbound));
+    wait_until("the rules are in force", || !is_echoed(&mut outbound));
     assert!(!bed.can_ping("a", "b", Family::V4));
     assert!(bed.can_ping("probe", "b", Family::V4));
     bed.reload(plan(""));
     // The kernel retransmits the dropped segments.
-    wait_until("the connection resumes", || echo(&mut outbound));
+    wait_until("the connection resumes", || is_echoed(&mut outbound));
 }
 
 #[test]
@@ -84,9 +84,9 @@ fn an_acl_change_under_load_takes_effect_atomically() {
     let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_micros(100));
     for _ in 0..ROUNDS {
         flow.wait_for_arrival();
-        let before = bed.drops("denied");
+        let old_drops = bed.drops("denied");
         bed.reload(plan(deny_acl));
-        wait_until("packets are denied", || bed.drops("denied") > before + 31);
+        wait_until("packets are denied", || bed.drops("denied") > old_drops + 31);
         bed.reload(plan(allow_acl));
     }
     flow.wait_for_arrival();

@@ -89,7 +89,7 @@ fn viewers_have_read_only_api_access() {
     let bed = Testbed::start(Plan::pair("").host("viewers = [\"nobody\"]"));
     let program = bed.directory().join("heddle");
     fs::copy(heddle(), &program).unwrap();
-    let call = |user, words: &str| result_of(bed.command_of(&program, words).uid(user).gid(user));
+    let call = |user, words: &str| result_of(bed.command_with(&program, words).uid(user).gid(user));
     for topic in ["ports", "networks", "counters", "keys", "connections"] {
         call(NOBODY, &format!("show {topic}")).unwrap();
     }

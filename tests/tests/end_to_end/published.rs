@@ -37,7 +37,7 @@ fn hosts_plan() -> Plan {
 
 fn service(name: &str, ports: &[Value], backends: &[Value]) -> String {
     let vip = format!("10.200.1.{}", 200 + name.len());
-    service_table(name, json!({ "vip": vip, "ports": ports, "backends": backends }))
+    service_toml(name, json!({ "vip": vip, "ports": ports, "backends": backends }))
 }
 
 fn tcp_and_udp(published: u16) -> [Value; 2] {
@@ -65,7 +65,7 @@ fn start(plan: Plan) -> (Testbed<Overlay>, Netns) {
 }
 
 const DIRECT_RETURN: &str = "direct_return = true\n";
-const INTERNAL: &str = "internal = true\n";
+const INTERNAL_LINE: &str = "internal = true\n";
 
 /// Underlay settings for each ingress path: the kernel, the kernel with AF_XDP for tunnels only, and AF_XDP.
 const INGRESS_SETTINGS: [&str; 3] =
@@ -170,9 +170,9 @@ fn remote_backend_plan(family: Family) -> Plan {
 }
 
 /// The address of each hop that `traceroute` finds with these options.
-fn hops(client: &Netns, words: &[&str], ingress: IpAddr) -> Vec<String> {
+fn hops(client: &Netns, options: &[&str], ingress: IpAddr) -> Vec<String> {
     let mut command = Command::new("traceroute");
-    command.args(["-n", "-q", "1", "-w", "3", "-m", "7"]).args(words).arg(ingress.to_string());
+    command.args(["-n", "-q", "1", "-w", "3", "-m", "7"]).args(options).arg(ingress.to_string());
     let output = client.stdout(&mut command);
     let hop = |line: &str| line.split_whitespace().nth(1).map(str::to_owned);
     output.lines().skip(1).filter_map(hop).collect()
@@ -214,14 +214,14 @@ fn connection_errors(client: &Netns, ingress: SocketAddr) -> [Option<ErrorKind>;
 /// Covers a service without backends, and one whose backend was removed without the ingress host's knowledge.
 #[test]
 fn a_published_port_without_backends_refuses_connections() {
-    let refusals = [Some(ErrorKind::ConnectionRefused); 2];
+    let both_refused = [Some(ErrorKind::ConnectionRefused); 2];
     for family in Family::BOTH {
         let (mut bed, client) = start(remote_backend_plan(family));
         let [first, second] = [0, 1].map(|host| bed.host_address(host));
         for ingress in [first, second] {
             wait_for_server(&client, (ingress, PORT));
             let connect_errors = connection_errors(&client, (ingress, HOST_MODE_PORT).into());
-            assert_eq!(connect_errors, refusals, "by {ingress}");
+            assert_eq!(connect_errors, both_refused, "by {ingress}");
         }
         // Removes the backend on the second host only. The first host still lists it, and it serves connections until it has drained.
         let table = |backends| service("frontend", &tcp_and_udp(PORT), backends);
@@ -231,7 +231,7 @@ fn a_published_port_without_backends_refuses_connections() {
         });
         for ingress in [first, second] {
             wait_until("the backend's host refuses", || {
-                connection_errors(&client, (ingress, PORT).into()) == refusals
+                connection_errors(&client, (ingress, PORT).into()) == both_refused
             });
         }
         let counters = bed.on(1).show("counters");
@@ -244,12 +244,12 @@ fn host_programs_reach_the_hosts_published_ports() {
     let (bed, _) = start(plan());
     for host in [0, 1] {
         bed.host(host).exec("ip link set lo up");
-        let program = bed.host(host).netns();
+        let host_netns = bed.host(host).netns();
         let client_address = bed.host_address(host);
         for ingress in [client_address, Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()] {
-            wait_for_both_backends(program, (ingress, PORT), GATEWAY);
-            bulk_echo(program, (ingress, PORT));
-            assert_eq!(udp_greeting(program, (ingress, PORT)).1, GATEWAY);
+            wait_for_both_backends(host_netns, (ingress, PORT), GATEWAY);
+            bulk_echo(host_netns, (ingress, PORT));
+            assert_eq!(udp_greeting(host_netns, (ingress, PORT)).1, GATEWAY);
         }
     }
     // Publishing a port that another program has bound fails, and the error names the process.
@@ -307,7 +307,7 @@ fn an_ipv6_client_reaches_a_remote_backend_over_an_ipv4_underlay() {
 
 #[test]
 fn backends_without_a_default_route_answer_clients_outside() {
-    let (bed, client) = start(plan().with_network(INTERNAL));
+    let (bed, client) = start(plan().with_network(INTERNAL_LINE));
     // Published ports must also work with strict reverse path filtering in the backends (RFC 3704, 2.2).
     for host in [0, 1] {
         bed.container(host).set_sysctl("ipv4/conf/all/rp_filter", "1");
@@ -359,9 +359,9 @@ fn direct_return_replies_bypass_the_ingress_host() {
     eventually("replies bypass the ingress host", || {
         let greeting = read_greeting(&mut connect(&client, (ingress, PORT)).ok()?);
         assert_eq!(greeting, (1, client_address));
-        let before = tunnel_rx_bytes(&bed, 0);
+        let old_bytes = tunnel_rx_bytes(&bed, 0);
         bulk_echo(&client, (ingress, PORT));
-        (tunnel_rx_bytes(&bed, 0) - before < 1 << 20).then_some(())
+        (tunnel_rx_bytes(&bed, 0) - old_bytes < 1 << 20).then_some(())
     });
     let error = connect(&client, (ingress, HOST_MODE_PORT)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
@@ -371,13 +371,13 @@ fn direct_return_replies_bypass_the_ingress_host() {
 #[test]
 fn a_masquerading_service_handles_thousands_of_connections() {
     let service = single_backend_service(HTTP_PORT, HTTP_PORT) + "masquerade = true\n";
-    let (bed, client) = start(hosts_plan().with_network(INTERNAL).with_tables(&service));
+    let (bed, client) = start(hosts_plan().with_network(INTERNAL_LINE).with_tables(&service));
     exhaust_source_ports(&client, bed.container(0).netns(), [GATEWAY, bed.host_address(0)]);
 }
 
 #[test]
 fn backends_of_a_masquerading_service_see_the_gateway_address() {
-    let mut plan = plan().with_network(INTERNAL);
+    let mut plan = plan().with_network(INTERNAL_LINE);
     plan.settings.more = plan.settings.more.replace("\nports", "\nmasquerade = true\nports");
     let (bed, client) = start(plan);
     for host in [0, 1] {

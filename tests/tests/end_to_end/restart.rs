@@ -13,11 +13,11 @@ test_cases! {
 #[test]
 fn restarts_leak_no_devices_or_files() {
     let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
-    let before = devices_and_files(&bed);
+    let old_state = devices_and_files(&bed);
     for exit in [Exit::Killed, Exit::Stopped] {
         bed.restart(exit);
         bed.wait_until_running();
-        assert_eq!(devices_and_files(&bed), before, "{exit:?}");
+        assert_eq!(devices_and_files(&bed), old_state, "{exit:?}");
     }
     bed.stop(Exit::Killed);
     let names =
@@ -96,16 +96,16 @@ fn for_each_kind(check: fn(Exit, Kind), exit: Exit) {
 
 fn tcp_survives(exit: Exit, kind: Kind) {
     let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(kind));
-    let before = ["a", "b"].map(|port| network_configuration(&bed, port));
+    let old_configs = ["a", "b"].map(|port| network_configuration(&bed, port));
     let transfers = Family::BOTH.map(|family| Streams::start(&bed.pair("a", "b", family)));
     for _ in 0..short_or_full(1, 2) {
-        transfers.iter().for_each(Streams::wait_for_each);
+        transfers.iter().for_each(Streams::wait_for_progress);
         bed.restart(exit);
         bed.wait_until_running();
     }
-    transfers.iter().for_each(Streams::wait_for_each);
+    transfers.iter().for_each(Streams::wait_for_progress);
     transfers.into_iter().for_each(Streams::stop);
-    assert_eq!(["a", "b"].map(|port| network_configuration(&bed, port)), before, "{kind:?}");
+    assert_eq!(["a", "b"].map(|port| network_configuration(&bed, port)), old_configs, "{kind:?}");
 }
 
 fn traffic_resumes(exit: Exit, kind: Kind) {

@@ -10,7 +10,7 @@ const BACKENDS: usize = 3;
 /// The service's TCP port and UDP port.
 const PORTS: [u16; 2] = [80, 443];
 /// The number of clients per IP version, and the interval between each one's connections: 2,000 per second in all.
-const CLIENTS: (usize, Duration) = (8, Duration::from_millis(8));
+const CLIENT_LOAD: (usize, Duration) = (8, Duration::from_millis(8));
 /// The interval between the datagrams of a UDP flow.
 const INTERVAL: Duration = Duration::from_millis(5);
 
@@ -83,7 +83,7 @@ fn a_rolling_update_loses_no_connection() {
     let flows: Vec<_> =
         vips.iter().map(|vip| start_flow(client, SocketAddr::new(*vip, udp), last)).collect();
     let start_clients =
-        |(source, vip)| Clients::paced(client, source, (vip, tcp).into(), CLIENTS).unwrap();
+        |(source, vip)| Clients::paced(client, source, (vip, tcp).into(), CLIENT_LOAD).unwrap();
     let sources = Family::BOTH.map(|family| bed.address("client", family));
     let client_groups: Vec<_> = sources.into_iter().zip(vips.clone()).map(start_clients).collect();
     let (started, mut flows) = (Instant::now(), Some(flows));

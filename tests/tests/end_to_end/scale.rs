@@ -17,18 +17,18 @@ fn changes_with_thousands_of_remotes_lose_no_packet() {
     let (peers, remotes) = (env_number("HEDDLE_PEERS", 67), env_number("HEDDLE_REMOTES", 5003));
     let bed = Testbed::empty();
     let [host, a, b, outside] = ["host", "a", "b", "outside"].map(|name| bed.add_namespace(name));
-    connect(&host, &outside);
+    create_underlay(&host, &outside);
     let (tables, started) = (configuration([&a, &b], peers, remotes), Instant::now());
     let switch = bed.start_heddle(&host, "256MiB", &tables);
-    let start_time = started.elapsed();
+    let startup_time = started.elapsed();
     for container in [&a, &b] {
         container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
     }
     println!(
         "figure: {peers} peers and {remotes} remotes in {} KiB of configuration: ready after \
-         {start_time:.1?}, {} KiB of its own memory",
+         {startup_time:.1?}, {} KiB of its own memory",
         tables.len() >> 10,
-        Memory::of(switch.pid()).anonymous >> 10
+        Memory::of(switch.pid()).anon_bytes >> 10
     );
     let pair = Pair { client: a.netns(), server: b.netns(), address: ip(ADDRESSES[1]) };
     let flow = Paced::start(&pair, INTERVAL);
@@ -50,7 +50,7 @@ fn changes_with_thousands_of_remotes_lose_no_packet() {
 /// Makes each kind of change `count` times, and prints the durations.
 fn time_changes(api: &Client, peers: usize, count: usize) {
     let peer = |number: usize| format!("host-{}", number % peers);
-    let remote = |n: usize| {
+    let remote_body = |n: usize| {
         json!({ "name": format!("r{n}"), "network": "web", "peer": peer(n),
                 "address": address(&[10, 254], n) })
     };
@@ -62,20 +62,20 @@ fn time_changes(api: &Client, peers: usize, count: usize) {
         |objects: &str, name: String, keys| drop(api.update(objects, &name, &keys).unwrap());
     let remove = |objects: &str, name: String| api.remove(objects, &name).unwrap();
     let move_remote = |n, peer: String| update("remotes", format!("r{n}"), json!({ "peer": peer }));
-    time("peer added", count, |n| create("peers", host(n)));
-    time("peer address changed", count, |n| {
+    time_change("peer added", count, |n| create("peers", host(n)));
+    time_change("peer address changed", count, |n| {
         update("peers", format!("new-{n}"), json!({ "address": address(&[172, 29], n) }));
     });
-    time("remote added", count, |n| create("remotes", remote(n)));
-    time("remote moved", count, |n| move_remote(n, peer(n + 1)));
-    time("remote moved to a new peer", count, |n| move_remote(n, format!("new-{n}")));
-    time("endpoint added", count, |n| create("endpoints", endpoint(n)));
-    time("endpoint removed", count, |n| remove("endpoints", format!("e{n}")));
-    time("remote removed", count, |n| remove("remotes", format!("r{n}")));
-    time("peer removed", count, |n| remove("peers", format!("new-{n}")));
+    time_change("remote added", count, |n| create("remotes", remote_body(n)));
+    time_change("remote moved", count, |n| move_remote(n, peer(n + 1)));
+    time_change("remote moved to a new peer", count, |n| move_remote(n, format!("new-{n}")));
+    time_change("endpoint added", count, |n| create("endpoints", endpoint(n)));
+    time_change("endpoint removed", count, |n| remove("endpoints", format!("e{n}")));
+    time_change("remote removed", count, |n| remove("remotes", format!("r{n}")));
+    time_change("peer removed", count, |n| remove("peers", format!("new-{n}")));
 }
 
-fn time(what: &str, count: usize, change: impl Fn(usize)) {
+fn time_change(what: &str, count: usize, change: impl Fn(usize)) {
     let mut times = Vec::from_iter((0..count).map(|number| {
         let started = Instant::now();
         change(number);
@@ -94,17 +94,17 @@ fn address([a, b]: &[u8; 2], number: usize) -> String {
 }
 
 /// Creates the underlay link, on which nothing replies.
-fn connect(host: &Container, outside: &Container) {
-    host.with_netlink(|netlink| netlink.add_veth(WIRE, WIRE, 1, Some(outside.netns())));
-    host.sh(&format!("ip link set {WIRE} up; ip address add {HOST_ADDRESS}/12 dev {WIRE}"));
-    outside.set_sysctl(&format!("ipv6/conf/{WIRE}/disable_ipv6"), "1");
-    outside.change_link(WIRE, Netlink::set_up);
+fn create_underlay(host: &Container, outside: &Container) {
+    host.with_netlink(|netlink| netlink.add_veth(NIC_PEER, NIC_PEER, 1, Some(outside.netns())));
+    host.sh(&format!("ip link set {NIC_PEER} up; ip address add {HOST_ADDRESS}/12 dev {NIC_PEER}"));
+    outside.set_sysctl(&format!("ipv6/conf/{NIC_PEER}/disable_ipv6"), "1");
+    outside.change_link(NIC_PEER, Netlink::set_up);
 }
 
 /// The TOML configuration of a host with two containers and with peers that are configured but do not exist.
 fn configuration(containers: [&Container; 2], peers: usize, remotes: usize) -> String {
     let mut text = format!(
-        "[underlay]\ndevice = \"{WIRE}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\
+        "[underlay]\ndevice = \"{NIC_PEER}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\
          [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.0.0/8\"]\n"
     );
     for (container, address) in containers.into_iter().zip(ADDRESSES) {

@@ -23,7 +23,7 @@ fn peers_with_fingerprints_negotiate_keys() {
     for family in Family::BOTH {
         let bed = start_rotating(family, "udp", "12h");
         let listener = Listener::open(bed.host(1).netns()).unwrap();
-        exchange(&bed, 0);
+        check_esp_traffic(&bed, 0);
         let frames = listener.frames().unwrap();
         let clear_count = frames.iter().filter(|frame| Tunnelled::parse(frame).is_some()).count();
         assert!(frames.len() > 5 && clear_count == 0, "{clear_count} of {} in clear", frames.len());
@@ -53,16 +53,16 @@ fn rekeying_loses_and_reorders_no_packet() {
 fn filtered_esp_falls_back_to_udp_encapsulation() {
     let mut bed = Testbed::start(overlay_pair(Family::V4, "af_xdp").routed().encrypted());
     wait_for_keys(&bed);
-    let in_udp =
+    let has_udp_encap =
         |bed: &Testbed<Overlay>| bed.on(0).row("sas", "direction", "out")?["udp_encap"].as_bool();
-    assert_eq!(in_udp(&bed), Some(false));
+    assert_eq!(has_udp_encap(&bed), Some(false));
     bed.wire().router(0).unwrap().block("forward", "meta l4proto esp");
     // A peer from which ESP has already arrived is not probed again, so both hosts restart.
     for host in [0, 1] {
         bed.restart(host, Exit::Stopped);
     }
     let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(5));
-    wait_until("traffic passes", || in_udp(&bed) == Some(true));
+    wait_until("traffic passes", || has_udp_encap(&bed) == Some(true));
     bed.wait_for_ping([0, 1]);
     flow.stop();
 }
@@ -146,9 +146,9 @@ fn sas_are_removed_with_the_peers_last_endpoint() {
     let mut bed = start_rotating(Family::V4, "udp", "12h");
     assert!(!bed.on(0).rows("sas").is_empty());
     bed.reload(Plan { places: vec![0, 0], ..bed.plan().clone() });
-    let is_empty =
+    let has_no_keys =
         || bed.on(0).show("keys")["peers"] == json!([]) && bed.on(0).rows("sas").is_empty();
-    wait_until("the keys and SAs are removed", is_empty);
+    wait_until("the keys and SAs are removed", has_no_keys);
 }
 
 /// Two hosts with an encrypted network and static keys.
@@ -167,7 +167,7 @@ test_cases! {
 #[test]
 fn plain_esp_over_af_xdp_has_no_drops() {
     for family in Family::BOTH {
-        exchange(&start(family, "af_xdp"), 4);
+        check_esp_traffic(&start(family, "af_xdp"), 4);
     }
 }
 
@@ -183,8 +183,8 @@ fn check_decryption_needs_keys(bed: &Testbed<Overlay>) {
     pcap::write(&file, &frames);
     assert_eq!(decrypted_echoes(bed, &file, directory.path()), 0);
     let keys = directory.path().join("esp_sa");
-    let capture = ["capture", "all", "--count", "1", "--keys", keys.to_str().unwrap()];
-    let mut capture = bed.on(0).command(&capture).stderr(Stdio::null()).spawn().unwrap();
+    let capture_args = ["capture", "all", "--count", "1", "--keys", keys.to_str().unwrap()];
+    let mut capture = bed.on(0).command(&capture_args).stderr(Stdio::null()).spawn().unwrap();
     eventually("a frame is captured", || {
         bed.pings_lost([0, 1], Family::V4, 56);
         capture.try_wait().unwrap()
@@ -192,16 +192,16 @@ fn check_decryption_needs_keys(bed: &Testbed<Overlay>) {
     assert_eq!(fs::metadata(&keys).unwrap().permissions().mode() & 0o777, 0o600);
     // Three echo requests and three replies for each IP version.
     assert_eq!(decrypted_echoes(bed, &file, directory.path()), 12);
-    exchange(bed, 0);
+    check_esp_traffic(bed, 0);
 }
 
 /// Transfers TCP both ways. Asserts that each host has at least `associations` SAs that carried it, and no ESP drops.
-fn exchange(bed: &Testbed<Overlay>, associations: usize) {
+fn check_esp_traffic(bed: &Testbed<Overlay>, associations: usize) {
     let reasons = ["bad_icv", "replayed", "too_old", "unknown_spi", "no_sa", "cleartext"];
     let drops = || [0, 1].map(|host| reasons.map(|reason| bed.on(host).drops(reason)));
-    let before = drops();
+    let old_drops = drops();
     Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
-    assert_eq!(drops(), before, "{reasons:?} at each host");
+    assert_eq!(drops(), old_drops, "{reasons:?} at each host");
     for host in [0, 1] {
         let sas = bed.on(host).rows("sas");
         let packets = |direction: &str| -> u64 {
@@ -252,8 +252,8 @@ fn the_crypto_setting_selects_aws_lc() {
 fn static_keys_use_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
     let mut bed = start(Family::V4, "udp");
     for host in [0, 1] {
-        let tunnel = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
-        bed.configure(host, tunnel);
+        let to_tunnel_mode = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
+        bed.configure(host, to_tunnel_mode);
         bed.upgrade(host);
         assert_eq!(bed.on(host).row("networks", "name", "web").unwrap()["mtu"], 1_388);
     }

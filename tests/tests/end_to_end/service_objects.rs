@@ -12,16 +12,16 @@ fn start() -> Testbed {
 }
 
 /// Runs `heddle service` with these arguments, and returns its JSON output, if any.
-pub(super) fn service(bed: &Testbed, words: &str) -> Value {
-    serde_json::from_str(&bed.run(&format!("service {words}"))).unwrap_or_default()
+pub(super) fn service(bed: &Testbed, arguments: &str) -> Value {
+    serde_json::from_str(&bed.run(&format!("service {arguments}"))).unwrap_or_default()
 }
 
 /// Creates the service with both backends, and returns its VIPs.
 fn create(bed: &Testbed, options: &str) -> Vec<IpAddr> {
     let b = SocketAddr::new(bed.address("b", Family::V4), BACKENDS[1].1);
-    let words =
+    let arguments =
         format!("create frontend --network web --port 80 --backend a --backend {b}{options}");
-    serde_json::from_value(service(bed, &words)["vip"].take()).unwrap()
+    serde_json::from_value(service(bed, &arguments)["vip"].take()).unwrap()
 }
 
 /// The last message of a client, after which the server closes the connection.
@@ -32,12 +32,12 @@ fn start_server(bed: &Testbed, (name, port): (&'static str, u16)) -> Repeater<()
     let listener = bed.netns(name).listen(("::", port));
     listener.set_nonblocking(true).unwrap();
     Repeater::start(move || match listener.accept() {
-        Ok((client, _)) => _ = thread::spawn(move || greet(client, name)),
+        Ok((client, _)) => _ = thread::spawn(move || serve_client(client, name)),
         Err(_) => thread::sleep(Duration::from_micros(200)),
     })
 }
 
-fn greet(mut client: TcpStream, name: &str) -> io::Result<()> {
+fn serve_client(mut client: TcpStream, name: &str) -> io::Result<()> {
     client.set_nonblocking(false)?;
     client.write_all(name.as_bytes())?;
     let mut bytes = [0; LAST_MESSAGE.len()];
@@ -72,7 +72,7 @@ impl Requests {
     }
 
     /// Waits until a backend has served `count` further requests.
-    fn wait(&self, backend: char, count: usize) {
+    fn wait_for_served(&self, backend: char, count: usize) {
         let expected = self.count(Some(backend)) + count;
         wait_until("the backend serves requests", || self.count(Some(backend)) >= expected);
     }
@@ -120,19 +120,19 @@ fn draining_under_load_loses_no_request() {
 
     let address = SocketAddr::new(vips[0], 80);
     let requests = Requests::start(&bed, address);
-    let mut long_lived = eventually("a connection to the first backend", || {
+    let mut connection = eventually("a connection to the first backend", || {
         connect(client, address).ok().filter(|(_, name)| *name == 'a')
     });
-    ['a', 'b'].into_iter().for_each(|backend| requests.wait(backend, 67));
+    ['a', 'b'].into_iter().for_each(|backend| requests.wait_for_served(backend, 67));
     // The time is taken before the command, because the drain period starts before it returns.
     let started = Instant::now();
     service(&bed, "drain frontend a");
-    let mut is_alive = || echo_once(&mut long_lived.0, [67; LAST_MESSAGE.len()]).is_ok();
+    let mut is_alive = || echo_once(&mut connection.0, [67; LAST_MESSAGE.len()]).is_ok();
     assert!(is_alive(), "the draining backend keeps its connection");
     wait_until("new connections go to the second backend", || {
-        let before = requests.count(Some('a'));
-        requests.wait('b', 257);
-        requests.count(Some('a')) == before
+        let old_count = requests.count(Some('a'));
+        requests.wait_for_served('b', 257);
+        requests.count(Some('a')) == old_count
     });
     if started.elapsed() < DRAIN_TIME / 2 {
         assert!(is_alive(), "the draining backend still has its connection");
@@ -145,7 +145,7 @@ fn draining_under_load_loses_no_request() {
     assert_eq!(backend_status(&bed, 0)["state"], "drained");
 
     service(&bed, "activate frontend a");
-    requests.wait('a', 67);
+    requests.wait_for_served('a', 67);
     let (served, failed) = requests.stop();
     assert!(served > 500 && failed == 0, "{failed} of {served} failed");
 }
@@ -169,21 +169,21 @@ fn health_checks_detect_backend_failure_and_recovery() {
 
     let vips = create(&bed, " --health tcp,interval=100ms,timeout=100ms,rise=2,fall=2");
     let requests = Requests::start(&bed, SocketAddr::new(vips[0], 80));
-    ['a', 'b'].into_iter().for_each(|backend| requests.wait(backend, 67));
+    ['a', 'b'].into_iter().for_each(|backend| requests.wait_for_served(backend, 67));
     drop(a);
     let down_status = json!({ "is_up": false, "last": "refused" });
     wait_until("the backend is marked down", || backend_status(&bed, 0)["health"] == down_status);
-    let failed = || requests.count(None);
-    let before = eventually("requests in flight finish", || {
-        let before = failed();
-        requests.wait('b', 67);
-        (failed() == before).then_some(before)
+    let failure_count = || requests.count(None);
+    let old_failures = eventually("requests in flight finish", || {
+        let old_failures = failure_count();
+        requests.wait_for_served('b', 67);
+        (failure_count() == old_failures).then_some(old_failures)
     });
-    requests.wait('b', 257);
-    assert_eq!(failed(), before, "all requests go to the healthy backend");
+    requests.wait_for_served('b', 257);
+    assert_eq!(failure_count(), old_failures, "all requests go to the healthy backend");
     let _a = start_server(&bed, BACKENDS[0]);
-    requests.wait('a', 67);
-    assert_eq!(requests.stop().1, before);
+    requests.wait_for_served('a', 67);
+    assert_eq!(requests.stop().1, old_failures);
 }
 
 #[test]
@@ -193,14 +193,14 @@ fn a_service_is_restored_after_a_crash() {
     let vips = create(&bed, "");
     service(&bed, "update frontend --backend-add b,weight=0");
     service(&bed, "drain frontend a");
-    let before = service(&bed, "inspect frontend");
+    let old_service = service(&bed, "inspect frontend");
     eventually("a second passes", || {
         backend_status(&bed, 0)["draining_for"].as_u64().filter(|seconds| *seconds > 0)
     });
     for exit in [Exit::Killed, Exit::Stopped] {
         bed.restart(exit);
         bed.wait_until_running();
-        assert_eq!(service(&bed, "inspect frontend"), before);
+        assert_eq!(service(&bed, "inspect frontend"), old_service);
         let drain_time = backend_status(&bed, 0)["draining_for"].as_u64().unwrap();
         assert!(drain_time > 0, "the drain time survives the restart");
         let (_, name) = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap();

@@ -21,7 +21,7 @@ fn requests_are_answered_during_a_removal_by_a_reload() {
     let backends = [json!({ "address": bed.plan().addresses(1)[0] })];
     let service = |ports: &[u16]| {
         let ports = Vec::from_iter(ports.iter().map(|port| json!({ "target": port })));
-        service_table("front", json!({ "vip": [VIP], "ports": ports, "backends": backends }))
+        service_toml("front", json!({ "vip": [VIP], "ports": ports, "backends": backends }))
     };
     for remainder in [String::new(), service(&[81])] {
         let create = |bed: &mut Testbed<Overlay>| {
@@ -63,26 +63,26 @@ fn check_removal(bed: &mut Testbed<Overlay>, create: impl Fn(&mut Testbed<Overla
             let client = eventually("the service", || connect(80 + index).ok());
             [client, listeners[usize::from(index)].accept().unwrap().0]
         });
-        let ports = || {
+        let port_count = || {
             let service = heddle.request("GET", "/v1/services/front", "");
             service.map_or(0, |service| service["ports"].as_array().unwrap().len())
         };
-        let is_answered = thread::scope(|scope| {
+        let api_responded = thread::scope(|scope| {
             scope.spawn(|| heddle.run(remove));
             for mut end in ends {
                 end.set_read_timeout(Some(TIMEOUT)).unwrap();
                 assert_eq!(end.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
             }
             assert!(connect(80).is_err(), "a closed port accepts a connection");
-            ports() == 2
+            port_count() == 2
         });
         if !heddle.rows("services").is_empty() {
-            assert_eq!(ports(), 1);
+            assert_eq!(port_count(), 1);
             other_client.write_all(b"?").unwrap();
             other_backend.set_read_timeout(Some(TIMEOUT)).unwrap();
             other_backend.read_exact(&mut [0]).expect("the remaining port keeps its connection");
         }
-        is_answered
+        api_responded
     };
     assert!((0..ATTEMPTS).any(is_answered_during_removal));
 }

@@ -13,17 +13,17 @@ struct ServiceSetup {
     bed: Testbed<Overlay>,
     backend: usize,
     /// The `[[service]]` table in the configuration.
-    service: String,
+    service_toml: String,
     listener: TcpListener,
 }
 
 impl ServiceSetup {
     fn start(backend: usize, underlay: &str, settings: &str) -> Self {
         let plan = overlay_hosts(&[2, 1]).kernel_host(0).with_underlay(underlay);
-        let service = service(&plan.addresses(backend), settings);
-        let bed = Testbed::start(plan.with_tables(&service));
+        let service_toml = service(&plan.addresses(backend), settings);
+        let bed = Testbed::start(plan.with_tables(&service_toml));
         let listener = bed.container(backend).listen(("::", 80));
-        Self { bed, backend, service, listener }
+        Self { bed, backend, service_toml, listener }
     }
 
     /// Opens a connection on each path: to the VIPs, from the backend itself, and to each host's published port.
@@ -32,7 +32,7 @@ impl ServiceSetup {
         let inside = [(0, VIPS[0]), (0, VIPS[1]), (self.backend, VIPS[0])];
         let inside = inside.map(|(member, vip)| (self.bed.container(member), vip.to_owned(), 80));
         let outside = self.bed.host(OUTSIDE_HOST);
-        let outside =
+        let outside_paths =
             [0, 1].map(|host| (outside, self.bed.host_address(host).to_string(), PUBLISHED_PORT));
         let open = |(number, (client, address, port)): (usize, (&Container, String, u16))| {
             let path = format!("path {number} to {address}, backend {}", self.backend);
@@ -42,12 +42,12 @@ impl ServiceSetup {
             exchange(&mut ends);
             (path, ends)
         };
-        inside.into_iter().chain(outside).enumerate().map(open).collect()
+        inside.into_iter().chain(outside_paths).enumerate().map(open).collect()
     }
 
     /// Replaces the service's table by `text` in the configuration of both hosts.
-    fn replace(&mut self, text: &str) {
-        self.bed.reconfigure_all(|config| config.replace(&self.service, text));
+    fn replace_service(&mut self, text: &str) {
+        self.bed.reconfigure_all(|config| config.replace(&self.service_toml, text));
     }
 }
 
@@ -55,7 +55,7 @@ fn service(backends: &[IpAddr], settings: &str) -> String {
     let backends = Vec::from_iter(backends.iter().map(|address| json!({ "address": address })));
     let ports = [json!({ "target": 80, "published": PUBLISHED_PORT })];
     let keys = json!({ "vip": VIPS, "ports": ports, "backends": backends });
-    service_table("front", keys) + settings + "\n"
+    service_toml("front", keys) + settings + "\n"
 }
 
 fn exchange(ends: &mut [TcpStream; 2]) {
@@ -81,7 +81,7 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
     for (backend, underlay) in [(1, ""), (2, ""), (2, "io = \"af_xdp\"\n")] {
         let mut setup = ServiceSetup::start(backend, underlay, "");
         let mut connections = setup.connect();
-        setup.replace(&service(&[], "drain = \"1h\""));
+        setup.replace_service(&service(&[], "drain = \"1h\""));
         for host in [0, 1] {
             let state = || setup.bed.on(host).rows("services")[0]["backends"][0]["state"].take();
             wait_until("the backend is draining", || state() == "draining");
@@ -89,7 +89,7 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
         connections.iter_mut().for_each(|(_, ends)| exchange(ends));
         let error = connect(setup.bed.container(0), (VIPS[0], 80)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "the backend is draining");
-        setup.replace(&service(&[], "drain = \"4s\""));
+        setup.replace_service(&service(&[], "drain = \"4s\""));
         expect_resets(connections);
     }
 }
@@ -99,9 +99,9 @@ fn both_ends_are_reset_when_a_service_or_its_port_is_removed() {
     for (backend, keeps_service) in [(1, false), (2, false), (2, true)] {
         let mut setup = ServiceSetup::start(backend, "", "");
         let connections = setup.connect();
-        let other_port = setup.service.replace("target = 80", "target = 81");
-        assert_ne!(other_port, setup.service);
-        setup.replace(if keeps_service { &other_port } else { "" });
+        let changed_service = setup.service_toml.replace("target = 80", "target = 81");
+        assert_ne!(changed_service, setup.service_toml);
+        setup.replace_service(if keeps_service { &changed_service } else { "" });
         expect_resets(connections);
     }
 }
@@ -117,7 +117,7 @@ fn a_client_is_reset_even_if_its_challenge_ack_is_rate_limited() {
     }
     let keepalives = || setup.bed.container(1).snmp_counter("TcpExt:", "TCPKeepAlive");
     wait_until("the backend sends keepalives", || keepalives() > 0);
-    setup.replace("");
+    setup.replace_service("");
     expect_resets(connections);
 }
 

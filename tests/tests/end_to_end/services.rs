@@ -19,7 +19,7 @@ fn service(backends: &[(usize, u16)]) -> String {
         sockets.map(|socket| json!({ "address": socket, "weight": weight }))
     }));
     let ports = json!([{ "target": 80 }, { "target": 80, "protocol": "udp" }]);
-    service_table("frontend", json!({ "vip": VIPS, "ports": ports, "backends": backends }))
+    service_toml("frontend", json!({ "vip": VIPS, "ports": ports, "backends": backends }))
 }
 
 #[test]
@@ -49,8 +49,8 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     // With weight 0, the first backend gets no new connections and keeps its open ones.
     let mut streams: Vec<_> =
         (0..10).map(|_| connect(&client, (VIPS[0], PORTS[0])).unwrap()).collect();
-    let served: Vec<_> = streams.iter_mut().map(|stream| read_greeting(stream).0).collect();
-    assert!(served.contains(&1), "{served:?}");
+    let backend_ids: Vec<_> = streams.iter_mut().map(|stream| read_greeting(stream).0).collect();
+    assert!(backend_ids.contains(&1), "{backend_ids:?}");
     bed.reconfigure_all(|config| config.replace(&table, &service(&[(1, 0), (2, 1)])));
     wait_until("new connections go to the second backend", || {
         (0..10).all(|_| tcp_greeting(&client, (VIPS[0], PORTS[0])).0 != 1)
@@ -62,7 +62,7 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     // The connections of a removed backend are reset once it has drained.
     let new_table = service(&[(2, 1)]) + "drain = \"1s\"\n";
     bed.reconfigure(0, |config| config.replace(&table, &new_table));
-    for (stream, member) in streams.iter_mut().zip(served) {
+    for (stream, member) in streams.iter_mut().zip(backend_ids) {
         let is_reset = eventually("the connection is reset or still served", || {
             let sent = stream.write_all(b"still there?");
             let response = sent.and_then(|()| stream.read_exact(&mut [0; 12]));

@@ -33,10 +33,10 @@ fn xdp_counts_redirected_and_passed_frames() {
     bed.launch_and_wait();
     check_host(&bed, &outside);
     let count = |to| {
-        let before = xdp_counters(&bed);
+        let old_counts = xdp_counters(&bed);
         assert_eq!(outside.ping(to, TRIPS, 56).lost(), 0, "{to}");
-        let after = xdp_counters(&bed);
-        [after[0] - before[0], after[1] - before[1]]
+        let new_counts = xdp_counters(&bed);
+        [new_counts[0] - old_counts[0], new_counts[1] - old_counts[1]]
     };
     let container_ip = bed.address("a", Family::V4);
     wait_until("a first reply", || outside.ping(container_ip, TRIPS, 56).lost() == 0);
@@ -61,11 +61,11 @@ fn xdp_counters(bed: &Testbed) -> [u64; 2] {
 }
 
 fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
-    let lan = |ports: &[&str]| {
+    let lan_plan = |ports: &[&str]| {
         let plan = Plan::new().network("lan", &format!("parent = \"{NIC}\"\nio = \"{io}\""));
         plan.with_ports(ports).with_all_ports_as(kind)
     };
-    let mut bed = Testbed::prepare(lan(&["a", "b"]));
+    let mut bed = Testbed::prepare(lan_plan(&["a", "b"]));
     let outside = connect_lan(&bed);
     let session = Session::start(
         bed.host().netns(),
@@ -88,7 +88,7 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
     check_containers(&bed, &outside);
     check_host(&bed, &outside);
 
-    bed.reload(lan(&["a", "b", "c"]));
+    bed.reload(lan_plan(&["a", "b", "c"]));
     check_containers(&bed, &outside);
     check_host(&bed, &outside);
 
@@ -108,7 +108,7 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
 fn connect_lan(bed: &Testbed) -> Container {
     let addresses = |numbers: [u8; 2]| numbers.map(|number| Plan::addresses_of(1, number)).concat();
     let outside = bed.add_lan(1500, &addresses([OUTSIDE_LAST_OCTET, FLUSHED_LAST_OCTETS[1]]));
-    assign(bed.host(), NIC, &addresses([HOST_LAST_OCTET, FLUSHED_LAST_OCTETS[0]]));
+    add_addresses(bed.host(), NIC, &addresses([HOST_LAST_OCTET, FLUSHED_LAST_OCTETS[0]]));
     outside
 }
 

@@ -11,7 +11,7 @@ const ROUTER: &str = "router";
 const ARP_CLIENT: &str = "asker";
 
 /// Addresses that are reachable only through the router.
-const BEHIND_ROUTER: [&str; 2] = ["198.51.100.67", "2001:db8::67"];
+const ROUTED_IPS: [&str; 2] = ["198.51.100.67", "2001:db8::67"];
 
 /// The last address byte of the gateway that the third heddle provides, and of an unused address.
 const GATEWAY_LAST_OCTET: u8 = 3;
@@ -25,17 +25,17 @@ test_cases! {
 const MTU: u32 = 9000;
 
 fn check_shared_subnet(io: &str) {
-    let first = Testbed::prepare(plan(io, 0));
-    let others = [1, 2].map(|number| first.prepare_another(plan(io, number)));
-    let mut beds: Vec<_> = [first].into_iter().chain(others).collect();
+    let first_bed = Testbed::prepare(plan(io, 0));
+    let other_beds = [1, 2].map(|number| first_bed.prepare_another(plan(io, number)));
+    let mut beds: Vec<_> = [first_bed].into_iter().chain(other_beds).collect();
     let lan = beds[0].add_namespace("lan");
     let [router, arp_client] = [ROUTER, ARP_CLIENT].map(|name| add_lan_host(&beds[0], &lan, name));
     configure_router(&router);
     for ((number, bed), port) in (0..).zip(&mut beds).zip(HOSTS) {
         bed.connect_nic(&lan, port, MTU);
-        assign(bed.host(), NIC, &Family::BOTH.map(|family| host(number, family)));
+        add_addresses(bed.host(), NIC, &Family::BOTH.map(|family| host(number, family)));
     }
-    bridge(&lan, &[HOSTS.as_slice(), &[ROUTER, ARP_CLIENT]].concat(), MTU);
+    add_bridge(&lan, &[HOSTS.as_slice(), &[ROUTER, ARP_CLIENT]].concat(), MTU);
     beds.iter_mut().for_each(Testbed::launch_with_parent);
     let endpoints = endpoints(&beds);
     check_reachability(&beds, &router, &endpoints);
@@ -66,10 +66,10 @@ fn add_lan_host(bed: &Testbed, lan: &Container, name: &str) -> Container {
     container
 }
 
-/// Gives the router its LAN addresses, and puts [`BEHIND_ROUTER`] on its loopback device.
+/// Gives the router its LAN addresses, and puts [`ROUTED_IPS`] on its loopback device.
 fn configure_router(router: &Container) {
-    assign(router, DEVICE, &Plan::addresses_of(1, 1));
-    let [ipv4, ipv6] = BEHIND_ROUTER;
+    add_addresses(router, DEVICE, &Plan::addresses_of(1, 1));
+    let [ipv4, ipv6] = ROUTED_IPS;
     router.sh(&format!(
         "ip link set lo up; ip address add {ipv4} dev lo; ip address add {ipv6} dev lo"
     ));
@@ -81,7 +81,7 @@ fn host(number: u8, family: Family) -> IpAddr {
 
 /// A container, with the addresses that its heddle has allocated.
 struct Endpoint {
-    bed: usize,
+    bed_index: usize,
     port: &'static str,
     addresses: [IpAddr; 2],
 }
@@ -96,7 +96,7 @@ fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
                 link_addresses.iter().map(|(address, _)| *address).filter(|ip| is_global(*ip));
             let global_ip = |v6| ips.clone().find(|ip| ip.is_ipv6() == v6);
             let addresses = [false, true].map(|v6| global_ip(v6).expect("an address"));
-            endpoints.push(Endpoint { bed: number, port, addresses });
+            endpoints.push(Endpoint { bed_index: number, port, addresses });
         }
     }
     let distinct_ips: BTreeSet<_> =
@@ -113,13 +113,13 @@ fn is_global(address: IpAddr) -> bool {
 /// other hosts and the router.
 fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
     for (version, family) in Family::BOTH.into_iter().enumerate() {
-        let outside = [Plan::address_of(1, 1, family), BEHIND_ROUTER[version].parse().unwrap()];
+        let outside = [Plan::address_of(1, 1, family), ROUTED_IPS[version].parse().unwrap()];
         for from in endpoints {
-            let others = endpoints.iter().map(|endpoint| endpoint.addresses[version]);
-            let hosts = (0..3).filter(|number| usize::from(*number) != from.bed);
+            let endpoint_ips = endpoints.iter().map(|endpoint| endpoint.addresses[version]);
+            let hosts = (0..3).filter(|number| usize::from(*number) != from.bed_index);
             let hosts = hosts.map(|number| host(number, family));
-            for to in others.chain(hosts).chain(outside) {
-                wait_for_reply(beds[from.bed].container(from.port), to);
+            for to in endpoint_ips.chain(hosts).chain(outside) {
+                wait_for_reply(beds[from.bed_index].container(from.port), to);
             }
         }
         for (number, bed) in (0..).zip(beds) {
@@ -132,7 +132,7 @@ fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoin
     }
     // A container cannot reach its own host: frames that heddle sends on the NIC do not return to the host's stack.
     let (endpoint, to) = (&endpoints[0], host(0, Family::V4));
-    let container = beds[endpoint.bed].container(endpoint.port);
+    let container = beds[endpoint.bed_index].container(endpoint.port);
     assert_eq!(container.ping(to, 1, 67).lost(), 1);
 }
 
@@ -145,8 +145,8 @@ fn check_tcp(beds: &[Testbed], endpoints: &[Endpoint]) {
     for (from, to) in [(0, 3), (2, 5), (4, 1)] {
         let [from, to] = [from, to].map(|index: usize| &endpoints[index]);
         for address in to.addresses {
-            let client = beds[from.bed].netns(from.port);
-            let pair = Pair { client, server: beds[to.bed].netns(to.port), address };
+            let client = beds[from.bed_index].netns(from.port);
+            let pair = Pair { client, server: beds[to.bed_index].netns(to.port), address };
             transfer(&pair, 2, 1 << 20, Direction::ClientSends);
         }
     }
@@ -162,11 +162,11 @@ fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[
     let mac = |container: &Container, device| container.link(device).unwrap().mac.0;
     let mut expected = BTreeSet::from([([10, 200, 1, 1], mac(router, DEVICE))]);
     for endpoint in endpoints {
-        let container = beds[endpoint.bed].container(endpoint.port);
-        expected.insert((v4(endpoint.addresses[0]), mac(container, DEVICE)));
+        let container = beds[endpoint.bed_index].container(endpoint.port);
+        expected.insert((ipv4_octets(endpoint.addresses[0]), mac(container, DEVICE)));
     }
     for (number, bed) in (0..).zip(beds) {
-        expected.insert((v4(host(number, Family::V4)), mac(bed.host(), NIC)));
+        expected.insert((ipv4_octets(host(number, Family::V4)), mac(bed.host(), NIC)));
     }
     let gateway_mac = [2, 0x42, 10, 200, 1, GATEWAY_LAST_OCTET];
     expected.insert(([10, 200, 1, GATEWAY_LAST_OCTET], gateway_mac));
@@ -195,7 +195,7 @@ fn arp_replies(frames: &[Frame], mac: [u8; 6]) -> Vec<ArpReply> {
     replies.map(sender).collect()
 }
 
-fn v4(address: IpAddr) -> [u8; 4] {
+fn ipv4_octets(address: IpAddr) -> [u8; 4] {
     let IpAddr::V4(address) = address else { panic!("{address} is an IPv6 address") };
     address.octets()
 }

@@ -34,7 +34,7 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     for [from, to] in pairs {
         assert_eq!(bed.pings_lost([from, to], Family::V4, 56), 0);
     }
-    let before: Vec<_> = (0..3).map(|member| FrameCounts::of(&bed, member)).collect();
+    let old_counts: Vec<_> = (0..3).map(|member| FrameCounts::of(&bed, member)).collect();
     let flows = pairs.map(|[from, to]| Paced::start(&bed.pair(from, to, Family::V4), INTERVAL));
     let client = bed.container(0).reopen();
     let service_client = Repeater::start(move || {
@@ -48,16 +48,16 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
 
     let (started, mut rounds) = (Instant::now(), 0);
     let mut memory: Vec<[u64; 2]> = Vec::new();
-    let mut keys = BTreeMap::new();
+    let mut spis_seen = BTreeMap::new();
     let mut probes = ArpProbes::watch(&bed);
     // The first two captures each allocate buffers, so they must run before the initial memory sample.
     (0..2).for_each(|_| capture_and_trace(&bed));
     while started.elapsed() < duration || rounds < 2 * RELOAD_PERIOD {
         run_round(&mut bed, &guest, rounds);
         rounds += 1;
-        memory.push([0, 1].map(|host| Memory::of(bed.switch(host).pid()).anonymous));
+        memory.push([0, 1].map(|host| Memory::of(bed.switch(host).pid()).anon_bytes));
         let spi = bed.on(0).show("sas")["sas"][0]["spi"].to_string();
-        keys.entry(spi).or_insert(rounds);
+        spis_seen.entry(spi).or_insert(rounds);
         probes.count();
     }
 
@@ -70,17 +70,17 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
         "figure: {:?}, {rounds} rounds, keys {} times: {lost} of {sent} datagrams lost, {connections} connections to a service, \
          memory grew by {growth:?} KiB to {:?}",
         started.elapsed(),
-        keys.len(),
+        spis_seen.len(),
         memory.last().map(|sample| sample.map(|bytes| bytes >> 10)),
     );
     assert_eq!(lost, 0, "of {sent}");
     assert!(connections > rounds && rounds > 5, "{connections} connections, {rounds} rounds");
-    assert!(keys.len() > 2, "{keys:?}");
+    assert!(spis_seen.len() > 2, "{spis_seen:?}");
     assert!(growth.into_iter().all(|kib| kib < MAX_GROWTH_BYTES >> 10), "{memory:?}");
-    for (member, before) in before.iter().enumerate() {
+    for (member, before) in old_counts.iter().enumerate() {
         // The containers' kernels keep sending packets of their own, so the comparison is retried.
         wait_until("heddle's counters agree with the kernel's", || {
-            FrameCounts::of(&bed, member).agrees_since(before)
+            FrameCounts::of(&bed, member).is_consistent_since(before)
         });
     }
     println!("figure: {} probes for the guest while it was away", probes.count());
@@ -102,7 +102,7 @@ fn plan(duration: Duration) -> Plan {
     let keys =
         json!({ "vip": VIP, "ports": [{ "target": PORT }], "backends": ([1, 2].map(backend)) });
     let rotation = format!("\n[encryption]\nrotate = {{ time = \"{age}s\" }}\n");
-    plan.with_tables(&rotation).with_tables(&service_table("frontend", keys))
+    plan.with_tables(&rotation).with_tables(&service_toml("frontend", keys))
 }
 
 /// An ACL that differs for each number, and allows all traffic of the test.
@@ -162,7 +162,7 @@ fn memory_growth(memory: &[[u64; 2]], host: usize) -> u64 {
 #[derive(Debug)]
 struct FrameCounts {
     kernel: DeviceCounters,
-    received: u64,
+    port_rx: u64,
     sent: u64,
 }
 
@@ -172,17 +172,17 @@ impl FrameCounts {
         eventually("the container's counters are stable", || {
             let kernel = DeviceCounters::of(container, DEVICE);
             let port = bed.on(bed.plan().places[member]).port(container.name());
-            let (received, sent) = (port.rx_packets, port.tx_packets);
+            let (port_rx, sent) = (port.rx_packets, port.tx_packets);
             let delta = DeviceCounters::of(container, DEVICE) - kernel;
-            (delta.tx_packets + delta.rx_packets == 0).then_some(Self { kernel, received, sent })
+            (delta.tx_packets + delta.rx_packets == 0).then_some(Self { kernel, port_rx, sent })
         })
     }
 
     /// Whether heddle has received every packet that the container has sent since `before`, and the container has lost
     /// none of heddle's. The kernel counts a GRO batch as one packet.
-    fn agrees_since(&self, before: &Self) -> bool {
+    fn is_consistent_since(&self, before: &Self) -> bool {
         let kernel = self.kernel - before.kernel;
-        let [received, sent] = [self.received - before.received, self.sent - before.sent];
+        let [received, sent] = [self.port_rx - before.port_rx, self.sent - before.sent];
         received == kernel.tx_packets && sent >= kernel.rx_packets && kernel.rx_lost == 0
     }
 }
@@ -207,7 +207,7 @@ impl ArpProbes {
     }
 
     fn count(&mut self) -> u64 {
-        for (frame, _) in self.neighbor.take(&[]) {
+        for (frame, _) in self.neighbor.take_queued(&[]) {
             if frame.starts_with(&TRANSIENT_ENDPOINT_MAC.0) {
                 assert_eq!(frame[12..14], [0x08, 0x06], "not ARP: {frame:02x?}");
                 self.count += 1;

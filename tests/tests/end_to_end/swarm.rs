@@ -17,7 +17,7 @@ const CREATE_SERVICE: &str = "service create --detach --no-resolve-image --name 
                               --mode global --stop-grace-period 1s";
 
 /// Two hosts in one heddle cluster and one swarm. The first is the manager.
-fn swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
+fn start_swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
     plan.port = VXLAN_PORT;
     let mut bed = Testbed::start(plan.clone());
     let addresses = [0, 1].map(|host| plan.host_address(host).to_string());
@@ -52,13 +52,13 @@ fn wait_for_tasks(engines: &[Engine; 2]) -> [(String, String); 2] {
 
 /// Checks that each engine's container, given with its address, can download a file from both.
 pub(super) fn check_downloads(engines: &[Engine; 2], tasks: &[(String, String); 2]) {
-    let sum = stdout_of(Command::new("sha256sum").arg("/bin/busybox"));
+    let expected_sum = stdout_of(Command::new("sha256sum").arg("/bin/busybox"));
     for (engine, (task, _)) in engines.iter().zip(tasks) {
         for (_, address) in tasks {
             let script = format!("nc -w 5 {address} 80 </dev/null | sha256sum");
             let arguments = ["exec", task, "sh", "-c", &script];
             wait_until("the containers reach each other", || {
-                engine.run(&arguments).split(' ').next() == sum.split(' ').next()
+                engine.run(&arguments).split(' ').next() == expected_sum.split(' ').next()
             });
         }
     }
@@ -73,7 +73,7 @@ fn resolve(engine: &Engine, container: &str, name: &str) -> BTreeSet<String> {
 
 #[test]
 fn tasks_on_two_hosts_find_and_reach_each_other() {
-    let (bed, mut engines) = swarm(overlay_hosts(&[1, 1]));
+    let (bed, mut engines) = start_swarm(overlay_hosts(&[1, 1]));
     engines[0].run(&format!("network create -d {TAGGED_DRIVER} --opt encrypted --attachable web"));
     let server = "busybox nc -ll -p 80 -e cat /bin/busybox";
     engines[0].run(&format!("{CREATE_SERVICE} --endpoint-mode dnsrr {server}"));
@@ -94,12 +94,12 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
 
     // After its restart, the swarm's leader allocates the network again.
     let options = ["network", "inspect", "--format", "{{.Options}}", "web"];
-    let before = engines[0].run(&options);
-    assert_contains(&before, "vni:");
+    let old_options = engines[0].run(&options);
+    assert_contains(&old_options, "vni:");
     engines[0].stop();
     engines[0].launch(&bed);
     check_downloads(&engines, &wait_for_tasks(&engines));
-    assert_eq!(engines[0].run(&options), before);
+    assert_eq!(engines[0].run(&options), old_options);
 
     engines[0].run("service rm app");
     within("the swarm allows removal of the network", CONVERGENCE_TIMEOUT, || {
@@ -114,12 +114,12 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
 #[test]
 fn a_labelled_swarm_service_is_reached_at_its_vip_and_published_port() {
     let directory = tempfile::tempdir().unwrap();
-    let manager = directory.path().join("docker.sock");
+    let manager_socket = directory.path().join("docker.sock");
     let mut plan = overlay_hosts(&[1, 1]).kernel_host(1);
     // Both heddles watch the manager's services, as they would on two swarm managers.
-    plan.settings.host = format!("swarm = {manager:?}\n");
-    let (bed, engines) = swarm(plan.clone());
-    std::os::unix::fs::symlink(engines[0].socket(), &manager).unwrap();
+    plan.settings.host = format!("swarm = {manager_socket:?}\n");
+    let (bed, engines) = start_swarm(plan.clone());
+    std::os::unix::fs::symlink(engines[0].socket(), &manager_socket).unwrap();
     engines[0].run(&["network", "create", "--driver", TAGGED_DRIVER, "web"]);
     engines[0].run(&format!("{CREATE_SERVICE} --label heddle.port=8080:80 busybox sleep 3600"));
     let tasks = wait_for_tasks(&engines);

@@ -8,7 +8,7 @@ const HOSTS: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const HEADING: &str = "With Docker";
 /// Docker health check flags, with which a task counts as running only once its server listens.
-const HEALTH: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
+const HEALTH_FLAGS: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
 
 #[test]
 fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
@@ -36,8 +36,8 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     // Port 81 is not published.
     let requests =
         r#"timeout 30 docker exec $task sh -c "$(yes 'wget -qO- frontend:81' | head -n 40)""#;
-    let tasks = "cut -d ' ' -f 1 | sort -u | wc -l | grep -x 3";
-    worker.retry(&format!("task=$(docker ps -q | sed -n 1p); {requests} | {tasks}"));
+    let expect_3_tasks = "cut -d ' ' -f 1 | sort -u | wc -l | grep -x 3";
+    worker.retry(&format!("task=$(docker ps -q | sed -n 1p); {requests} | {expect_3_tasks}"));
 
     // heddle's local network driver also works while its managed Docker plugin is installed.
     manager
@@ -48,7 +48,8 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     let on_manager = "--network mynet --constraint node.role==manager";
     manager.run(&format!("docker service create --detach --name other {on_manager} nginx"));
     let parallel_update = "--update-parallelism 0 --update-order start-first";
-    manager.run(&format!("docker service update --detach {HEALTH} {parallel_update} frontend"));
+    manager
+        .run(&format!("docker service update --detach {HEALTH_FLAGS} {parallel_update} frontend"));
     manager.retry("docker service inspect frontend | grep '\"completed\"'");
     wait_for_tasks(manager, 3);
     assert_updates_refuse_no_connection(manager, router);

@@ -25,13 +25,13 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     tolerate_delays(&bed, "b", "a");
     // After the first reply the devices are up, so no further packet may be lost.
     assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0);
-    let before = ["a", "b"].map(|port| bed.device_counters(port));
+    let old_counts = ["a", "b"].map(|port| bed.device_counters(port));
     transfer_matrix(&bed, ["a", "b"], 16 << 20, |case, streams, count| {
         assert!(count <= streams, "{case}: {count} retransmissions")
     });
     assert_eq!(bed.drops("port_failed"), failed_at_start);
     bed.assert_no_drops(&["no_memory", "port_full", "bad_offload", "too_big"]);
-    for ((port, is_on), before) in ["a", "b"].into_iter().zip(offloads).zip(before) {
+    for ((port, is_on), before) in ["a", "b"].into_iter().zip(offloads).zip(old_counts) {
         let counters = bed.device_counters(port) - before;
         assert_eq!((counters.rx_lost, counters.tx_lost), (0, 0), "lost at {port}'s device");
         // Only GSO packets can raise the average packet size above the MTU.

@@ -20,7 +20,7 @@ impl Terminal {
     }
 
     /// Sends text, or keys by their tmux names.
-    fn keys(&self, keys: &[&str]) {
+    fn send_keys(&self, keys: &[&str]) {
         self.tmux(&[&["send-keys"], keys].concat());
     }
 
@@ -62,29 +62,29 @@ fn top_shows_traffic_and_restores_the_terminal() {
     let bed = Testbed::start(Plan::pair(""));
     let terminal = Terminal::open(&bed);
     terminal.wait_for(&bed, "a shell", |screen| screen.contains("ready$"));
-    let before = terminal.settings();
+    let old_settings = terminal.settings();
     let api = bed.socket();
     let top = format!("{} --api {} top --interval 200ms", heddle().display(), api.display());
-    terminal.keys(&[&top, "Enter"]);
-    let is_busy = |screen: &str| line(screen, "a").get(3).is_some_and(|pps| *pps != "0");
-    let screen = terminal.wait_for(&bed, "packets of port a", is_busy);
+    terminal.send_keys(&[&top, "Enter"]);
+    let shows_traffic = |screen: &str| line(screen, "a").get(3).is_some_and(|pps| *pps != "0");
+    let screen = terminal.wait_for(&bed, "packets of port a", shows_traffic);
     assert_contains_all(&screen, &["1 ports", "q quit"]);
-    assert_ne!(terminal.settings(), before);
+    assert_ne!(terminal.settings(), old_settings);
 
     // Sorts by port name, and then reverses the order.
-    terminal.keys(&["s", "port", "Enter"]);
+    terminal.send_keys(&["s", "port", "Enter"]);
     let order = |screen: &str| {
         let row_of = |name| screen.lines().position(|line| line.starts_with(name));
         row_of("a ").zip(row_of("b "))
     };
     terminal.wait_for(&bed, "a before b", |s| order(s).is_some_and(|(a, b)| a < b));
-    terminal.keys(&["r"]);
+    terminal.send_keys(&["r"]);
     terminal.wait_for(&bed, "b before a", |s| order(s).is_some_and(|(a, b)| a > b));
-    terminal.keys(&["3"]);
+    terminal.send_keys(&["3"]);
     terminal.wait_for(&bed, "workers", |screen| {
         screen.contains("cycles/packet") && line(screen, "0").get(3).is_some_and(|pps| *pps != "0")
     });
-    terminal.keys(&["t", "icmp port a", "Enter"]);
+    terminal.send_keys(&["t", "icmp port a", "Enter"]);
     terminal.wait_for(&bed, "packets", |screen| screen.contains("verdict  forward to b"));
     terminal.tmux(&["resize-window", "-x", "120", "-y", "40"]);
     terminal.wait_for(&bed, "another size", |s| {
@@ -92,7 +92,7 @@ fn top_shows_traffic_and_restores_the_terminal() {
     });
 
     terminal.tmux(&["resize-window", "-x", "80", "-y", "24"]);
-    terminal.keys(&["C-c"]);
+    terminal.send_keys(&["C-c"]);
     let screen = terminal.wait_for(&bed, "the shell again", |screen| {
         screen.trim_end().ends_with("ready$") && !screen.contains("q quit")
     });
@@ -100,7 +100,7 @@ fn top_shows_traffic_and_restores_the_terminal() {
     let joined_lines: String = screen.split_whitespace().collect();
     assert!(joined_lines.contains("--interval200ms"), "{screen}");
     // tmux reports the new size to programs after a delay.
-    wait_until("the terminal is restored", || terminal.settings() == before);
+    wait_until("the terminal is restored", || terminal.settings() == old_settings);
 }
 
 #[test]

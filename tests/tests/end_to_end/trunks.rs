@@ -7,10 +7,10 @@ use etherparse::{PacketBuilder, SlicedPacket, TransportSlice};
 use netdev::ethtool;
 use perf::lab::traffic::pattern::Pattern;
 use tests::prelude::*;
-use tests::raw::{CUSTOMER, Frame, SERVICE, Tag, tagged, test_frame};
+use tests::raw::{C_TAG, Frame, S_TAG, Tag, tagged, test_frame};
 use zerocopy::IntoBytes;
 
-use super::ovs::{BYTES, VLANS, pairs, start_ovs};
+use super::ovs::{TRANSFER_BYTES, VLANS, pairs, start_ovs};
 
 /// The device behind a Linux bridge, like that of a virtual machine.
 const BRIDGED_DEVICE: &str = "vm0";
@@ -36,18 +36,18 @@ type Tags = &'static [Tag];
 /// drop reason.
 const CASES: [(Tags, Result<Tags, &str>); 13] = [
     (&[], Ok(&[])),
-    (&[(CUSTOMER, 1)], Ok(&[])),
-    (&[(CUSTOMER, 0xa000)], Ok(&[])),
-    (&[(SERVICE, 0)], Ok(&[])),
-    (&[(CUSTOMER, 10)], Ok(&[(CUSTOMER, 10)])),
-    (&[(CUSTOMER, 0x700a)], Ok(&[(CUSTOMER, 0x700a)])),
-    (&[(SERVICE, 0xe014)], Ok(&[(SERVICE, 0xe014)])),
-    (&[(CUSTOMER, 10), (CUSTOMER, 20)], Ok(&[(CUSTOMER, 10), (CUSTOMER, 20)])),
-    (&[(SERVICE, 20), (CUSTOMER, 4095)], Ok(&[(SERVICE, 20), (CUSTOMER, 4095)])),
-    (&[(CUSTOMER, 1), (CUSTOMER, 10)], Err("native_tag")),
-    (&[(CUSTOMER, 0), (CUSTOMER, 10)], Err("native_tag")),
-    (&[(CUSTOMER, 30)], Err("unknown_vlan")),
-    (&[(CUSTOMER, 4095), (CUSTOMER, 10)], Err("unknown_vlan")),
+    (&[(C_TAG, 1)], Ok(&[])),
+    (&[(C_TAG, 0xa000)], Ok(&[])),
+    (&[(S_TAG, 0)], Ok(&[])),
+    (&[(C_TAG, 10)], Ok(&[(C_TAG, 10)])),
+    (&[(C_TAG, 0x700a)], Ok(&[(C_TAG, 0x700a)])),
+    (&[(S_TAG, 0xe014)], Ok(&[(S_TAG, 0xe014)])),
+    (&[(C_TAG, 10), (C_TAG, 20)], Ok(&[(C_TAG, 10), (C_TAG, 20)])),
+    (&[(S_TAG, 20), (C_TAG, 4095)], Ok(&[(S_TAG, 20), (C_TAG, 4095)])),
+    (&[(C_TAG, 1), (C_TAG, 10)], Err("native_tag")),
+    (&[(C_TAG, 0), (C_TAG, 10)], Err("native_tag")),
+    (&[(C_TAG, 30)], Err("unknown_vlan")),
+    (&[(C_TAG, 4095), (C_TAG, 10)], Err("unknown_vlan")),
 ];
 
 const MTU: usize = 1500;
@@ -57,7 +57,7 @@ const MTU: usize = 1500;
 const TAGGED_MTU: u32 = 1504;
 
 /// The tags of the full-size frames, which are the same on ingress and egress.
-const FULL_MTU_TAGS: [Tags; 4] = [&[], &[(CUSTOMER, 10)], &[(SERVICE, 10)], &[(SERVICE, 0xe014)]];
+const FULL_MTU_TAGS: [Tags; 4] = [&[], &[(C_TAG, 10)], &[(S_TAG, 10)], &[(S_TAG, 0xe014)]];
 
 /// The test case number in the full-MTU frames. No other frame has this number.
 const FULL_MTU_CASE_NUMBER: usize = 98;
@@ -81,11 +81,11 @@ fn trunks_carry_only_their_vlans_on_every_port_kind() {
     bed.launch_with_parent();
     disable_tag_offload(bed.container("devxdp"), DEVICE);
 
-    let mut direct_sockets = sockets(&bed, ENDPOINTS.len(), DEVICE, (&outside, WIRE));
+    let mut direct_sockets = sockets(&bed, ENDPOINTS.len(), DEVICE, (&outside, NIC_PEER));
     check_tags(&bed, &mut direct_sockets);
     check_gso_packets(&mut direct_sockets);
     let containers = ENDPOINTS.map(|(name, _)| (bed.container(name), DEVICE));
-    for (container, device) in containers.into_iter().chain([(&outside, WIRE)]) {
+    for (container, device) in containers.into_iter().chain([(&outside, NIC_PEER)]) {
         put_behind_bridge(container, device, &bed);
     }
     let mut bridged_sockets =
@@ -103,8 +103,8 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     let plan = plan.vlan("lan20", &format!("{keys}\nvlan = 20")).port("xdp", "").of(Kind::VethXdp);
     let mut bed = Testbed::prepare(plan);
     let outside = bed.add_lan(1500, &[]);
-    put_behind_bridge(&outside, WIRE, &bed);
-    disable_tag_offload(&outside, WIRE);
+    put_behind_bridge(&outside, NIC_PEER, &bed);
+    disable_tag_offload(&outside, NIC_PEER);
     bed.launch_with_parent();
     assert!(!strips_vlan_tags(&bed));
 
@@ -142,9 +142,9 @@ fn tcp_crosses_trunks_on_existing_devices() {
 fn check_tcp(bed: &Testbed, kind: Kind, pair: &Pair<'_>) {
     wait_for_tcp(pair);
     for direction in [Direction::ClientSends, Direction::ServerSends] {
-        let before = bed.device_counters("trunk");
-        transfer(pair, 1, BYTES, direction);
-        let counters = bed.device_counters("trunk") - before;
+        let old_counts = bed.device_counters("trunk");
+        transfer(pair, 1, TRANSFER_BYTES, direction);
+        let counters = bed.device_counters("trunk") - old_counts;
         let (bytes, packets) = match direction {
             Direction::ClientSends => (counters.rx_bytes, counters.rx_packets),
             Direction::ServerSends => (counters.tx_bytes, counters.tx_packets),
@@ -173,7 +173,7 @@ fn disable_tag_offload(container: &Container, device: &str) {
 /// Puts the device into a Linux bridge, with [`BRIDGED_DEVICE`] behind another port.
 fn put_behind_bridge(container: &Container, device: &str, bed: &Testbed) {
     container.netlink(|netlink| netlink.add_veth("port1", BRIDGED_DEVICE, 1, None)).unwrap();
-    bridge(container, &[device, "port1"], 1500);
+    add_bridge(container, &[device, "port1"], 1500);
     container.set_up(BRIDGED_DEVICE, TAGGED_MTU);
     container.wait_until_running(BRIDGED_DEVICE, TIMEOUT, bed.cancel()).unwrap();
 }
@@ -181,7 +181,7 @@ fn put_behind_bridge(container: &Container, device: &str, bed: &Testbed) {
 /// Sends every case from every socket, and checks what the others receive.
 fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
     let reasons = ["native_tag", "unknown_vlan"];
-    let before = reasons.map(|reason| bed.drops(reason));
+    let old_drops = reasons.map(|reason| bed.drops(reason));
     for sender in 0..sockets.len() {
         for (case, (tags, _)) in CASES.iter().enumerate() {
             sockets[sender].send(&frame(sender, case, tags), Offload::PLAIN);
@@ -198,36 +198,36 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
     // An unknown VLAN is dropped once, on ingress. A forbidden inner tag is dropped on each egress port.
     let copies = u64::try_from(sockets.len() - 1).unwrap();
     let [native_tag_drops, unknown_vlan_drops] =
-        [0, 1].map(|index| bed.drops(reasons[index]) - before[index]);
+        [0, 1].map(|index| bed.drops(reasons[index]) - old_drops[index]);
     assert_eq!(native_tag_drops, 2 * copies * (copies + 1));
     assert_eq!(unknown_vlan_drops, 2 * (copies + 1));
 }
 
 /// The tags of frames from the wire, with the endpoint that receives each and its tags there. The native VLAN has no
 /// ID.
-const INBOUND: [(Tags, Option<(usize, Tags)>); 8] = [
-    (&[(CUSTOMER, 10)], Some((TAP_INDEX, &[]))),
-    (&[(SERVICE, 0xe014)], Some((AF_XDP_INDEX, &[]))),
+const INBOUND_CASES: [(Tags, Option<(usize, Tags)>); 8] = [
+    (&[(C_TAG, 10)], Some((TAP_INDEX, &[]))),
+    (&[(S_TAG, 0xe014)], Some((AF_XDP_INDEX, &[]))),
     (&[], Some((AF_PACKET_INDEX, &[]))),
-    (&[(CUSTOMER, 0xa000)], Some((AF_PACKET_INDEX, &[]))),
-    (&[(CUSTOMER, 10), (CUSTOMER, 20)], Some((TAP_INDEX, &[(CUSTOMER, 20)]))),
-    (&[(CUSTOMER, 20), (SERVICE, 10)], Some((AF_XDP_INDEX, &[(SERVICE, 10)]))),
-    (&[(CUSTOMER, 1)], None),
-    (&[(CUSTOMER, 30)], None),
+    (&[(C_TAG, 0xa000)], Some((AF_PACKET_INDEX, &[]))),
+    (&[(C_TAG, 10), (C_TAG, 20)], Some((TAP_INDEX, &[(C_TAG, 20)]))),
+    (&[(C_TAG, 20), (S_TAG, 10)], Some((AF_XDP_INDEX, &[(S_TAG, 10)]))),
+    (&[(C_TAG, 1)], None),
+    (&[(C_TAG, 30)], None),
 ];
 
 /// Broadcast or unicast frames from the wire reach only the endpoint of their VLAN.
 fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
-    let before = bed.drops("unknown_vlan");
-    for (case, (tags, to)) in INBOUND.iter().enumerate() {
+    let old_drops = bed.drops("unknown_vlan");
+    for (case, (tags, to)) in INBOUND_CASES.iter().enumerate() {
         let to = to.map(|(index, _)| index).filter(|_| is_unicast);
-        let to = to.map_or([0xff; 6], |index| address_of(bed, index));
+        let to = to.map_or([0xff; 6], |index| endpoint_mac(bed, index));
         sockets[OUTSIDE_INDEX]
             .send(&test_frame([to, mac(OUTSIDE_INDEX, case)], case, tags), Offload::PLAIN);
     }
     for index in [TAP_INDEX, AF_PACKET_INDEX, AF_XDP_INDEX] {
-        let to = if is_unicast { address_of(bed, index) } else { [0xff; 6] };
-        let cases = INBOUND.iter().enumerate();
+        let to = if is_unicast { endpoint_mac(bed, index) } else { [0xff; 6] };
+        let cases = INBOUND_CASES.iter().enumerate();
         let expected =
             cases.filter_map(|(case, (_, to))| Some((case, to.filter(|to| to.0 == index)?.1)));
         let mut expected: Vec<_> = expected
@@ -237,30 +237,30 @@ fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
         let received = sockets[index].receive(&mac(OUTSIDE_INDEX, 0)[..5], expected.len());
         assert!(received == expected, "to {index}: {:02x?}", headers(&received));
     }
-    wait_until("unknown VLANs are dropped", || bed.drops("unknown_vlan") == before + 2);
+    wait_until("unknown VLANs are dropped", || bed.drops("unknown_vlan") == old_drops + 2);
 }
 
 /// The sender and tags of frames from endpoints, and their tags on the wire or their drop reason.
-const OUTBOUND: [(usize, Tags, Result<Tags, &str>); 10] = [
-    (TAP_INDEX, &[], Ok(&[(CUSTOMER, 10)])),
-    (TAP_INDEX, &[(CUSTOMER, 0xa000)], Ok(&[(CUSTOMER, 0xa00a)])),
-    (TAP_INDEX, &[(SERVICE, 30)], Ok(&[(CUSTOMER, 10), (SERVICE, 30)])),
-    (TAP_INDEX, &[(CUSTOMER, 10)], Err("own_vlan")),
-    (AF_XDP_INDEX, &[], Ok(&[(CUSTOMER, 20)])),
-    (AF_XDP_INDEX, &[(SERVICE, 0xf000)], Ok(&[(SERVICE, 0xf014)])),
-    (AF_XDP_INDEX, &[(CUSTOMER, 20)], Err("own_vlan")),
+const OUTBOUND_CASES: [(usize, Tags, Result<Tags, &str>); 10] = [
+    (TAP_INDEX, &[], Ok(&[(C_TAG, 10)])),
+    (TAP_INDEX, &[(C_TAG, 0xa000)], Ok(&[(C_TAG, 0xa00a)])),
+    (TAP_INDEX, &[(S_TAG, 30)], Ok(&[(C_TAG, 10), (S_TAG, 30)])),
+    (TAP_INDEX, &[(C_TAG, 10)], Err("own_vlan")),
+    (AF_XDP_INDEX, &[], Ok(&[(C_TAG, 20)])),
+    (AF_XDP_INDEX, &[(S_TAG, 0xf000)], Ok(&[(S_TAG, 0xf014)])),
+    (AF_XDP_INDEX, &[(C_TAG, 20)], Err("own_vlan")),
     (AF_PACKET_INDEX, &[], Ok(&[])),
-    (AF_PACKET_INDEX, &[(CUSTOMER, 0xa000)], Ok(&[])),
-    (AF_PACKET_INDEX, &[(CUSTOMER, 10)], Err("native_tag")),
+    (AF_PACKET_INDEX, &[(C_TAG, 0xa000)], Ok(&[])),
+    (AF_PACKET_INDEX, &[(C_TAG, 10)], Err("native_tag")),
 ];
 
 /// Frames from endpoints reach the wire with the expected tags, or are dropped.
 fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
     let reasons = ["own_vlan", "native_tag"];
-    let before = reasons.map(|reason| bed.drops(reason));
+    let old_drops = reasons.map(|reason| bed.drops(reason));
     for index in [TAP_INDEX, AF_XDP_INDEX, AF_PACKET_INDEX] {
-        let mac = address_of(bed, index);
-        let cases = OUTBOUND.iter().enumerate().filter(|(_, (from, ..))| *from == index);
+        let mac = endpoint_mac(bed, index);
+        let cases = OUTBOUND_CASES.iter().enumerate().filter(|(_, (from, ..))| *from == index);
         let frame = |case, tags| test_frame([[0xff; 6], mac], case, tags);
         let mut expected = Vec::new();
         for (case, (_, tags, outcome)) in cases {
@@ -271,11 +271,11 @@ fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
         expected.sort();
         assert!(received == expected, "from {index}: {:02x?}", headers(&received));
     }
-    let drops = || [0, 1].map(|index| bed.drops(reasons[index]) - before[index]);
+    let drops = || [0, 1].map(|index| bed.drops(reasons[index]) - old_drops[index]);
     wait_until("the invalid frames are dropped", || drops() == [2, 1]);
 }
 
-fn address_of(bed: &Testbed, index: usize) -> [u8; 6] {
+fn endpoint_mac(bed: &Testbed, index: usize) -> [u8; 6] {
     bed.link(ENDPOINTS[index].0).unwrap().mac.0
 }
 
@@ -307,7 +307,7 @@ fn check_gso_packets(sockets: &mut [Raw]) {
             segments.sort();
             let payload: Vec<u8> = segments.iter().flat_map(|(_, bytes)| bytes.to_vec()).collect();
             let len = payload.len();
-            assert!(payload == pattern(GSO_BYTES), "from {sender} to {index}: {len} bytes");
+            assert!(payload == test_payload(GSO_BYTES), "from {sender} to {index}: {len} bytes");
             for (frame, offload) in &received {
                 assert_eq!(frame[12..16], [0x81, 0, 0x60, 10], "from {sender} to {index}");
                 let is_valid = offload.checksum == Checksum::Partial || has_valid_checksum(frame);
@@ -317,7 +317,7 @@ fn check_gso_packets(sockets: &mut [Raw]) {
     }
 }
 
-fn pattern(len: usize) -> Vec<u8> {
+fn test_payload(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     Pattern::new(67).fill(0, &mut bytes);
     bytes
@@ -343,16 +343,16 @@ fn check_full_frames(sockets: &mut [Raw]) {
 /// A broadcast frame with a payload of the full MTU after its tag.
 fn full_frame(sender: usize, tags: &[Tag]) -> Vec<u8> {
     let addresses = [[0xff; 6], mac(sender, FULL_MTU_CASE_NUMBER)];
-    let rest = [&[0x88, 0xb5], &*pattern(MTU)].concat();
-    tagged(addresses.as_flattened(), tags, &rest)
+    let frame_body = [&[0x88, 0xb5], &*test_payload(MTU)].concat();
+    tagged(addresses.as_flattened(), tags, &frame_body)
 }
 
 /// A TCP GSO packet for an unknown MAC address, in VLAN 10 with priority 3.
 fn gso_packet(sender: usize) -> Frame {
     let ethernet = PacketBuilder::ethernet2(mac(sender, 99), [2, 0x67, 0, 2, 0, 0]);
     let tcp = ethernet.ipv4([10, 0, 10, 1], [10, 0, 10, 2], 64).tcp(67, 257, 1, 1 << 14);
-    let frame = raw::build(|frame| tcp.write(frame, &pattern(GSO_BYTES)));
-    let mut frame = tagged(&frame[..12], &[(CUSTOMER, 0x600a)], &frame[12..]);
+    let frame = raw::build(|frame| tcp.write(frame, &test_payload(GSO_BYTES)));
+    let mut frame = tagged(&frame[..12], &[(C_TAG, 0x600a)], &frame[12..]);
     let length = u16::try_from(frame.len() - TCP_OFFSET).unwrap();
     let sum = checksum::pseudo_v4([10, 0, 10, 1], [10, 0, 10, 2], 6, length).fold();
     frame[TCP_OFFSET + 16..TCP_OFFSET + 18].copy_from_slice(sum.as_bytes());

@@ -27,11 +27,11 @@ fn af_xdp_attaches_to_the_only_port_of_a_bridge_underlay() {
         "ip link add br0 type bridge; ip address del {address} dev {DEVICE}
          ip link set {DEVICE} master br0; ip address add {address} dev br0; ip link set br0 up"
     ));
-    let on_bridge =
+    let use_bridge =
         |text: String| text.replace(&format!("device = \"{DEVICE}\""), "device = \"br0\"");
-    bed.reconfigure(0, |text| on_bridge(text) + &service());
-    let on_port = format!("af_xdp on {DEVICE}, driver mode, copy; af_packet to transmit");
-    bed.on(0).wait_for_text("ports", &on_port);
+    bed.reconfigure(0, |text| use_bridge(text) + &service());
+    let expected_mode = format!("af_xdp on {DEVICE}, driver mode, copy; af_packet to transmit");
+    bed.on(0).wait_for_text("ports", &expected_mode);
     check_published(&bed);
     assert_eq!(bed.upgrade(0)["anew"], json!([]));
     check_published(&bed);
@@ -41,7 +41,7 @@ fn af_xdp_attaches_to_the_only_port_of_a_bridge_underlay() {
     check_published(&bed);
 
     bed.host(0).exec("ip link del second");
-    bed.on(0).wait_for_text("ports", &on_port);
+    bed.on(0).wait_for_text("ports", &expected_mode);
     check_published(&bed);
 }
 

@@ -120,14 +120,14 @@ fn xdp_passes_host_traffic_and_foreign_vnis_to_the_kernel() {
     wait_until("the unknown VNI is counted", || xdp_counter(&bed, "unknown_vni") > unknown_count);
     let new_network =
         format!("[[network]]\nname = \"later\"\ndriver = \"overlay\"\nvni = {ADDED_VNI}\n");
-    let passed = xdp_counter(&bed, "passed");
+    let passed_count = xdp_counter(&bed, "passed");
     bed.reconfigure(0, |text| text + &new_network);
     wait_until("packets of a new network are taken", || {
-        let before = bed.on(0).drops("unknown_vni");
+        let old_drops = bed.on(0).drops("unknown_vni");
         send_vxlan(&bed, ADDED_VNI, 67);
-        bed.on(0).drops("unknown_vni") > before
+        bed.on(0).drops("unknown_vni") > old_drops
     });
-    assert!(xdp_counter(&bed, "passed") >= passed, "the XDP program was not replaced");
+    assert!(xdp_counter(&bed, "passed") >= passed_count, "the XDP program was not replaced");
     check_containers(&bed);
     check_host(&bed, &session);
 

@@ -56,13 +56,13 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     let mut bed = Testbed::start(Plan::pair("").with_all_ports_as(Kind::Tap));
     let flow = flow(&bed, ["a", "b"], Family::V4);
     let directory = bed.directory().to_owned();
-    let program =
+    let fake_binary =
         |name: &str, text: &str| write_script(&directory.join(name), text).display().to_string();
     let failures = [
         ("/nonexistent".to_owned(), "cannot start /nonexistent"),
-        (program("ends", "exit 3"), "exit status: 3"),
-        (program("hangs", "exec sleep 60"), "did not respond"),
-        (program("wraps", &format!("'{}' \"$@\"; exit $?", heddle().display())), "`exec` it"),
+        (fake_binary("ends", "exit 3"), "exit status: 3"),
+        (fake_binary("hangs", "exec sleep 60"), "did not respond"),
+        (fake_binary("wraps", &format!("'{}' \"$@\"; exit $?", heddle().display())), "`exec` it"),
     ];
     for (binary, message) in &failures {
         assert_contains(&bed.upgrade(&["--binary", binary]).unwrap_err(), message);
@@ -153,7 +153,7 @@ test_cases! {
 
 /// The highest rate in packets per second that passes in both directions without a loss.
 fn loss_free_rate(bed: &Testbed<Overlay>) -> u32 {
-    let passes = |rate: &u32| {
+    let is_loss_free = |rate: &u32| {
         let flows = duplex_flows(bed, Paced::open_loop, Duration::from_secs(1) / *rate);
         thread::sleep(Duration::from_secs(1));
         let arrivals = flows.map(Paced::stop);
@@ -162,7 +162,7 @@ fn loss_free_rate(bed: &Testbed<Overlay>) -> u32 {
     };
     let rates = successors(Some(2000), |rate| Some(rate + rate / 4));
     // A failed rate is retried, because another program may have briefly occupied the cores.
-    rates.take_while(|rate| passes(rate) || passes(rate)).last().expect("a rate")
+    rates.take_while(|rate| is_loss_free(rate) || is_loss_free(rate)).last().expect("a rate")
 }
 
 /// Upgrades both hosts twice, with encryption, 100,000 connections, open TCP streams, and datagrams in both directions at
@@ -173,9 +173,9 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
     let ports = [json!({ "target": 80 }), udp(81), udp(82)];
     let keys =
         json!({ "vip": VIPS, "idle": { "udp": "5m" }, "ports": ports, "backends": backends });
-    let mut bed = start_encrypted("udp", &service_table("front", keys));
+    let mut bed = start_encrypted("udp", &service_toml("front", keys));
     serve(bed.container(1), 80, 1);
-    let mut streams = streams(bed.container(0).netns());
+    let mut streams = open_streams(bed.container(0).netns());
     wait_within("the connection table is filled", TIMEOUT * 8, || {
         let sources = bed.plan().addresses(0);
         for (service, source) in [81, 82].into_iter().flat_map(|port| services(port).zip(sources)) {
@@ -217,20 +217,20 @@ fn duplex_flows(bed: &Testbed<Overlay>, start: StartFlow, interval: Duration) ->
 }
 
 fn upgrade_keeping_keys(bed: &mut Testbed<Overlay>, host: usize) {
-    let before = spis(bed, host);
+    let old_spis = spis(bed, host);
     let report = bed.upgrade(host);
     print_pause(host, &report);
     assert_eq!(report["anew"], json!([]));
-    assert_eq!(spis(bed, host), before, "the same keys");
+    assert_eq!(spis(bed, host), old_spis, "the same keys");
 }
 
 /// Captures the frames on the link between the hosts.
 fn capture_underlay(bed: &Testbed<Overlay>) -> Repeater<Vec<Vec<u8>>> {
-    let wire = Listener::open(bed.wire().middle().unwrap().netns()).unwrap();
-    wire.set_buffer_size(64 << 20).unwrap();
+    let listener = Listener::open(bed.wire().middle().unwrap().netns()).unwrap();
+    listener.set_buffer_size(64 << 20).unwrap();
     Repeater::start(move || {
         thread::sleep(Duration::from_millis(1));
-        wire.frames().unwrap()
+        listener.frames().unwrap()
     })
 }
 
@@ -258,27 +258,27 @@ fn connections_to_a_service_survive_an_upgrade() {
     });
     bed.create("services", &service).unwrap();
     serve(bed.netns("server"), 80, 1);
-    let mut streams = streams(bed.netns("x"));
-    let minimum = short_or_full(10_000, MIN_CONNECTIONS);
+    let mut streams = open_streams(bed.netns("x"));
+    let min_connections = short_or_full(10_000, MIN_CONNECTIONS);
     wait_within("the connection table is filled", TIMEOUT * 8, || {
         for client in ["x", "y"] {
             for (service, family) in services(81).zip(Family::BOTH) {
                 let source = bed.address(client, family);
-                bed.netns(client).run(|| open_udp_flows(source, service, minimum)).unwrap();
+                bed.netns(client).run(|| open_udp_flows(source, service, min_connections)).unwrap();
             }
         }
-        connection_count(&bed) >= minimum
+        connection_count(&bed) >= min_connections
     });
     // A reply is queued behind the earlier datagrams, so its arrival shows that they have all been processed.
     for client in ["x", "y"] {
         wait_until("the queues drain", || bed.can_ping(client, "server", Family::V4));
         assert_eq!(bed.ping(client, "server", Family::V4).lost(), 0);
     }
-    let before = connection_count(&bed);
+    let old_count = connection_count(&bed);
 
     let flow = flow(&bed, ["x", "server"], Family::V4);
-    print_pause(format!("{before} connections"), &bed.upgrade(&[]).unwrap());
-    assert_eq!(connection_count(&bed), before);
+    print_pause(format!("{old_count} connections"), &bed.upgrade(&[]).unwrap());
+    assert_eq!(connection_count(&bed), old_count);
     streams.iter_mut().for_each(round_trip);
     stop_without_loss(flow);
 }
@@ -311,7 +311,7 @@ fn flow(bed: &Testbed, [from, to]: [&str; 2], family: Family) -> Paced {
 }
 
 /// Opens 67 TCP streams to the service over both VIPs, and reads their greetings.
-fn streams(client: &Netns) -> Vec<TcpStream> {
+fn open_streams(client: &Netns) -> Vec<TcpStream> {
     let open = |vip| connect(client, (vip, 80)).unwrap();
     let mut streams: Vec<_> = VIPS.iter().cycle().take(67).map(open).collect();
     streams.iter_mut().for_each(|stream| assert_eq!(read_greeting(stream).0, 1));

@@ -9,7 +9,7 @@ fn tcp_is_intact_over_two_queues() {
     for kind in Kind::ALL {
         let bed = Testbed::start(plan(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
         check_tcp(&bed);
-        if kind.is_existing() && kind.is_xdp() {
+        if kind.is_precreated() && kind.is_xdp() {
             // This device has one queue, which one worker serves. The other worker hands its packets off.
             continue;
         }
@@ -46,15 +46,15 @@ fn flows_keep_their_order_over_two_queues() {
 #[test]
 fn a_device_is_kept_when_the_number_of_workers_changes() {
     let mut bed = Testbed::start(plan(Kind::Tap, "[0]"));
-    let before = bed.link("a").unwrap();
+    let old_link = bed.link("a").unwrap();
     for (workers, exit) in
         [("[0, 1]", Exit::Stopped), ("[1]", Exit::Killed), ("[0, 1]", Exit::Killed)]
     {
         bed.stop(exit);
         bed.launch_with(plan(Kind::Tap, workers));
         bed.wait_until_running();
-        let after = bed.link("a").unwrap();
-        assert_eq!((after.index, after.mac), (before.index, before.mac), "{workers}");
+        let new_link = bed.link("a").unwrap();
+        assert_eq!((new_link.index, new_link.mac), (old_link.index, old_link.mac), "{workers}");
         check_tcp(&bed);
     }
 }
@@ -80,7 +80,7 @@ fn flows_stick_to_a_queue_in_both_directions() {
             }
         }
         let (forward, backward) =
-            (local_tap.queues(usize::from(FLOWS)), remote_tap.queues(usize::from(FLOWS)));
+            (local_tap.flow_queues(usize::from(FLOWS)), remote_tap.flow_queues(usize::from(FLOWS)));
         for flow in 0..FLOWS {
             let (port, reverse) = ((1000 + flow, 2000), (2000, 1000 + flow));
             assert_eq!(forward[&port].len(), 1, "v{version}, flow {flow}");
@@ -115,7 +115,7 @@ impl<'a> TapSide<'a> {
     fn open(container: &'a Container, name: &str, local: IpAddr, peer: IpAddr) -> Self {
         let queues = container.inside(|| device::open(name, QUEUES));
         device::set_carrier(queues[0].as_fd(), true).unwrap();
-        assign(container, name, &[local]);
+        add_addresses(container, name, &[local]);
         container.change_link(name, Netlink::set_up);
         container.wait_until_running(name, TIMEOUT, &Cancel::new()).unwrap();
         container.exec(&format!("ip neigh add {peer} lladdr 02:00:00:00:00:67 dev {name}"));
@@ -127,7 +127,7 @@ impl<'a> TapSide<'a> {
     }
 
     /// The queues on which each flow's frames arrived. A flow is identified by its UDP ports.
-    fn queues(&self, flows: usize) -> BTreeMap<(u16, u16), BTreeSet<usize>> {
+    fn flow_queues(&self, flows: usize) -> BTreeMap<(u16, u16), BTreeSet<usize>> {
         let mut queues_by_flow = BTreeMap::<_, BTreeSet<_>>::new();
         let mut frames = 0;
         wait_until("all frames arrive", || {
@@ -152,7 +152,7 @@ impl<'a> TapSide<'a> {
             return None;
         }
         let ports = frame.get(IP_OFFSET + header_len..)?;
-        let word = |offset: usize| u16::from_be_bytes([ports[offset], ports[offset + 1]]);
-        Some((word(0), word(2)))
+        let read_u16 = |offset: usize| u16::from_be_bytes([ports[offset], ports[offset + 1]]);
+        Some((read_u16(0), read_u16(2)))
     }
 }

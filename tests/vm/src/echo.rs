@@ -50,20 +50,20 @@ impl Client {
         Ok(Self(reader))
     }
 
-    /// Sends `bytes` pseudo-random bytes. Fails if the echo stalls or differs from them.
-    pub fn exchange(&mut self, bytes: usize) -> io::Result<()> {
+    /// Sends `length` pseudo-random bytes. Fails if the echo stalls or differs from them.
+    pub fn exchange(&mut self, length: usize) -> io::Result<()> {
         let mut writer = self.0.get_ref().try_clone()?;
-        let sent = contents(writer.local_addr()?, bytes);
-        let mut received = Vec::with_capacity(bytes);
+        let sent = random_payload(writer.local_addr()?, length);
+        let mut received = Vec::with_capacity(length);
         thread::scope(|scope| {
             // A write error can be ignored, because the read then fails too.
             scope.spawn(|| writer.write_all(&sent));
-            (&mut self.0).take(bytes as u64).read_to_end(&mut received).map_err(|error| {
+            (&mut self.0).take(length as u64).read_to_end(&mut received).map_err(|error| {
                 self.0.get_ref().shutdown(Shutdown::Both).ok();
-                io::Error::other(format!("after {} of {bytes} bytes: {error}", received.len()))
+                io::Error::other(format!("after {} of {length} bytes: {error}", received.len()))
             })
         })?;
-        match (0..bytes).find(|&offset| received.get(offset) != sent.get(offset)) {
+        match (0..length).find(|&offset| received.get(offset) != sent.get(offset)) {
             Some(offset) => Err(io::Error::other(format!("byte {offset} is wrong or missing"))),
             None => Ok(()),
         }
@@ -71,12 +71,12 @@ impl Client {
 }
 
 /// A pseudo-random payload that differs between connections and does not repeat within one.
-fn contents(client: SocketAddr, bytes: usize) -> Vec<u8> {
+fn random_payload(client: SocketAddr, length: usize) -> Vec<u8> {
     let mut hasher = DefaultHasher::new();
     client.hash(&mut hasher);
     let words = std::iter::repeat_with(|| {
         hasher.write_u8(0);
         hasher.finish().to_le_bytes()
     });
-    words.flatten().take(bytes).collect()
+    words.flatten().take(length).collect()
 }

@@ -29,7 +29,7 @@ const DNS_COUNTERS: [DnsCounter; 9] = [
 ];
 
 /// Formats a metrics snapshot in the Prometheus text format.
-pub(super) fn page(snapshot: &MetricsSnapshot) -> String {
+pub(super) fn render_page(snapshot: &MetricsSnapshot) -> String {
     let mut page = Page::default();
     write_host(&mut page, snapshot);
     write_workers(&mut page, snapshot);
@@ -44,25 +44,25 @@ pub(super) fn page(snapshot: &MetricsSnapshot) -> String {
 
 fn write_host(page: &mut Page, snapshot: &MetricsSnapshot) {
     let pid = std::process::id();
-    let cpu = dataplane::procfs::cpu_time(pid).unwrap_or_default().as_secs_f64();
+    let cpu_seconds = dataplane::procfs::cpu_time(pid).unwrap_or_default().as_secs_f64();
     let memory = dataplane::procfs::own_memory(pid).unwrap_or_default();
-    let version = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
-    page.family("build_info", "The running version.", version);
+    let version_samples = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
+    page.family("build_info", "The running version.", version_samples);
     let help = "Start time of the process, in seconds since the Unix epoch.";
     page.single("start_time_seconds", help, snapshot.start_time.as_secs_f64());
-    page.single("cpu_seconds_total", "CPU time of all threads.", cpu);
+    page.single("cpu_seconds_total", "CPU time of all threads.", cpu_seconds);
     let help = "Private memory of the process, excluding packet memory and shared tables.";
     page.single("memory_bytes", help, memory);
     let help = "Time that the control thread spent collecting these metrics.";
     page.single("metrics_reading_seconds", help, snapshot.read_duration.as_secs_f64());
     let help = "Objects that have no series because their kind exceeds the series limit.";
-    let omitted = snapshot.omitted.iter().map(|(kind, count)| ([("kind", *kind)], count));
+    let omitted = snapshot.omitted_counts.iter().map(|(kind, count)| ([("kind", *kind)], count));
     page.family("metrics_omitted", help, omitted);
 }
 
 fn write_workers(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let names = snapshot.workers.iter().map(|worker| (worker.worker.to_string(), worker));
-    let workers: Vec<(String, &Worker)> = names.collect();
+    let named_workers = snapshot.workers.iter().map(|worker| (worker.worker.to_string(), worker));
+    let workers: Vec<(String, &Worker)> = named_workers.collect();
     let with_labels = || workers.iter().map(|(name, worker)| ([("worker", &**name)], worker));
     let help = "Batches processed by the pipeline.";
     page.family("worker_batches_total", help, with_labels().map(|(l, worker)| (l, worker.batches)));
@@ -92,12 +92,12 @@ fn write_port_counters<'r, L: AsRef<[Label<'r>]>>(
         let samples = rows.clone().filter_map(|(labels, counts)| Some((labels, count(counts)?)));
         page.family(&format!("{prefix}_{name}"), descriptions::of(counter_name), samples);
     }
-    let drops = rows.flat_map(|(labels, counts)| by_reason(labels, &counts.drops));
+    let drops = rows.flat_map(|(labels, counts)| drop_samples(labels, &counts.drops));
     page.family(&format!("{prefix}_dropped_packets_total"), DROPS_HELP, drops);
 }
 
 /// The samples of drop counts, each with `labels` and the label `reason`.
-fn by_reason<'r>(
+fn drop_samples<'r>(
     labels: impl AsRef<[Label<'r>]>,
     drops: &'r BTreeMap<String, u64>,
 ) -> impl Iterator<Item = (Vec<Label<'r>>, &'r u64)> {
@@ -107,9 +107,9 @@ fn by_reason<'r>(
 }
 
 fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let by_name =
+    let with_labels =
         || snapshot.networks.iter().map(|network| ([("network", &*network.name)], network));
-    let endpoints = by_name().map(|(labels, network)| (labels, network.endpoints));
+    let endpoints = with_labels().map(|(labels, network)| (labels, network.endpoints));
     page.family("network_endpoints", "Endpoints of this host in the network.", endpoints);
     let free_counts = snapshot.networks.iter().flat_map(|network| {
         let free_counts = network.free_addresses.iter();
@@ -118,16 +118,16 @@ fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
     });
     let help = "Free addresses in an allocation range.";
     page.family("network_free_addresses", help, free_counts);
-    let received = by_name().map(|(labels, network)| (labels, network.received_packets));
+    let rx_samples = with_labels().map(|(labels, network)| (labels, network.received_packets));
     let help = "Packets received by heddle's host stack.";
-    page.family("host_stack_received_packets_total", help, received);
-    let sent = by_name().map(|(labels, network)| (labels, network.sent_packets));
+    page.family("host_stack_received_packets_total", help, rx_samples);
+    let tx_samples = with_labels().map(|(labels, network)| (labels, network.sent_packets));
     let help = "Packets sent by heddle's host stack.";
-    page.family("host_stack_transmitted_packets_total", help, sent);
-    let drops = by_name().flat_map(|(labels, network)| by_reason(labels, &network.drops));
+    page.family("host_stack_transmitted_packets_total", help, tx_samples);
+    let drops = with_labels().flat_map(|(labels, network)| drop_samples(labels, &network.drops));
     page.family("host_stack_dropped_packets_total", DROPS_HELP, drops);
     page.single("learned_addresses", descriptions::of("stations"), snapshot.learned_macs);
-    let outcomes = snapshot.learning.named().map(|(name, count)| ([("outcome", name)], count));
+    let outcomes = snapshot.mac_learning.named().map(|(name, count)| ([("outcome", name)], count));
     let help = "MAC learning events by outcome.";
     page.family("address_learning_total", help, outcomes);
     let help = "MAC addresses recently seen on more than one port.";
@@ -185,7 +185,7 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
             let labels =
                 [("network", network), ("service", service), ("backend", &*backend.backend)];
             let (is_serving, connections) = backends.entry(labels).or_default();
-            *is_serving |= u8::from(backend.serves());
+            *is_serving |= u8::from(backend.is_serving());
             *connections += backend.connections;
         }
     }
@@ -222,12 +222,12 @@ fn write_dns(page: &mut Page, snapshot: &MetricsSnapshot) {
 fn write_cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
     let View { host, members, refused, convergence } = &snapshot.cluster;
     let Some(local_host) = host else { return };
-    let mut hosts: BTreeMap<[Label<'_>; 2], usize> = BTreeMap::new();
+    let mut host_counts: BTreeMap<[Label<'_>; 2], usize> = BTreeMap::new();
     for member in members {
         let labels = [("role", member.role.name()), ("state", member.state.name())];
-        *hosts.entry(labels).or_default() += 1;
+        *host_counts.entry(labels).or_default() += 1;
     }
-    page.family("cluster_hosts", "Cluster members, as seen from this host.", &hosts);
+    page.family("cluster_hosts", "Cluster members, as seen from this host.", &host_counts);
     let is_leader = members.iter().any(|member| member.host == *local_host && member.leads);
     let help = "Whether this host is the Raft leader.";
     page.single("cluster_leads", help, u8::from(is_leader));
@@ -242,7 +242,7 @@ fn write_cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.single("cluster_convergence_slowest_seconds", help, seconds(convergence.slowest_us));
     let help = "New endpoints on live hosts that were not reached within ten seconds.";
     page.single("cluster_unreached_endpoints_total", help, convergence.unreached);
-    let pools = || snapshot.pools.iter().map(|pool| ([("pool", &*pool.of)], pool));
+    let pools = || snapshot.pool_usage.iter().map(|pool| ([("pool", &*pool.of)], pool));
     let help = "Allocated entries of a pool. Reported by managers only.";
     page.family("cluster_pool_taken", help, pools().map(|(labels, pool)| (labels, pool.taken)));
     let help = "Total entries of a pool.";

@@ -9,7 +9,7 @@ use model::Model;
 use switch::plane::{CountersByWorker, Device, Owner, Port};
 
 use super::snapshot::MAX_OBJECTS_PER_KIND;
-use crate::show::counters::{Counts, counts, of_port};
+use crate::show::counters::{Counts, counts, port_counts_of};
 use crate::show::ports::networks;
 
 /// The counters of a port, or the sum over a network's ports.
@@ -31,7 +31,7 @@ pub(super) struct NetworkTotals(BTreeMap<String, NetworkTotal>);
 
 #[derive(Debug, Default)]
 struct NetworkTotal {
-    removed_ports: Arc<PortCounters>,
+    removed_counts: Arc<PortCounters>,
     /// The ports that existed at the last scrape.
     ports: Vec<CountersByWorker>,
     serving_ports: usize,
@@ -45,13 +45,13 @@ pub(super) fn read<'p>(
     ports: impl Iterator<Item = &'p Port> + Clone,
 ) -> Vec<Row> {
     if sums.is_none() && ports.clone().nth(MAX_OBJECTS_PER_KIND).is_none() {
-        let row = |port: &Port| Row {
+        let port_row = |port: &Port| Row {
             port: port.label(model),
             network: networks(&port.owner, model),
             serving_ports: is_served(port).into(),
             counts: port_counts(port),
         };
-        return ports.map(row).collect();
+        return ports.map(port_row).collect();
     }
     let ports =
         ports.map(|port| (networks(&port.owner, model), is_served(port), port.counters.clone()));
@@ -60,7 +60,7 @@ pub(super) fn read<'p>(
 
 /// A port's counters. The underlay always reports XDP counters, even without AF_XDP, because its I/O backend can change.
 fn port_counts(port: &Port) -> Counts {
-    let mut counts = of_port(port);
+    let mut counts = port_counts_of(port);
     if matches!(port.owner, Owner::Underlay(_)) {
         counts.xdp.get_or_insert_default();
         counts.af_xdp.get_or_insert_default();
@@ -75,7 +75,7 @@ impl NetworkTotals {
     ) -> Vec<Row> {
         let old_sums = self.0.values_mut().map(|sum| {
             sum.serving_ports = 0;
-            (Arc::clone(&sum.removed_ports), mem::take(&mut sum.ports))
+            (Arc::clone(&sum.removed_counts), mem::take(&mut sum.ports))
         });
         let old_sums: Vec<_> = old_sums.collect();
         let mut live_counters = HashSet::new();
@@ -94,14 +94,14 @@ impl NetworkTotals {
             }
         }
         self.0.retain(|_, sum| !sum.ports.is_empty());
-        self.0.iter().map(|(network, sum)| sum.row(network)).collect()
+        self.0.iter().map(|(network, sum)| sum.total_row(network)).collect()
     }
 }
 
 impl NetworkTotal {
-    fn row(&self, network: &str) -> Row {
+    fn total_row(&self, network: &str) -> Row {
         let parts =
-            self.ports.iter().flatten().chain([&self.removed_ports]).cloned().collect::<Vec<_>>();
+            self.ports.iter().flatten().chain([&self.removed_counts]).cloned().collect::<Vec<_>>();
         let (port, network) = (String::new(), network.to_owned());
         Row { port, network, serving_ports: self.serving_ports, counts: counts(&parts) }
     }
@@ -117,18 +117,18 @@ mod tests {
 
     #[test]
     fn sums_retain_the_counts_of_removed_ports() {
-        let port = |packets: u64| {
+        let port_counters = |packets: u64| {
             let counters: CountersByWorker = vec![Arc::default(), Arc::default()];
             counters.iter().for_each(|counters| counters.rx_packets.add(packets));
             counters
         };
-        let (port1, port2, port3) = (port(67), port(257), port(1));
+        let (port1, port2, port3) = (port_counters(67), port_counters(257), port_counters(1));
         let mut sums = NetworkTotals::default();
         let mut update = |ports: &[(&str, &CountersByWorker)]| {
             let ports = ports.iter().map(|&(name, port)| (name.to_owned(), true, port.clone()));
             let rows = sums.update(ports);
-            let row = |row: Row| (row.network, row.serving_ports, row.counts.rx_packets);
-            rows.into_iter().map(row).collect::<Vec<_>>()
+            let summarize = |row: Row| (row.network, row.serving_ports, row.counts.rx_packets);
+            rows.into_iter().map(summarize).collect::<Vec<_>>()
         };
         let row =
             |network: &str, serving_ports, packets| (network.to_owned(), serving_ports, packets);

@@ -35,7 +35,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The cached page and the time it was requested.
 struct PageCache {
     scrape_requests: UnboundedSender<ScrapeRequest>,
-    latest: Mutex<Option<(Instant, Bytes)>>,
+    cached_page: Mutex<Option<(Instant, Bytes)>>,
 }
 
 /// Serves clients on `address`. `first_attempt` is the result of the caller's bind, which is
@@ -46,15 +46,15 @@ pub(super) async fn serve(
     scrape_requests: UnboundedSender<ScrapeRequest>,
 ) {
     let listener = listen(address, first_attempt).await;
-    let pages = Rc::new(PageCache { scrape_requests, latest: Mutex::default() });
+    let page_cache = Rc::new(PageCache { scrape_requests, cached_page: Mutex::default() });
     let client_slots = Arc::new(Semaphore::new(MAX_CLIENTS));
     loop {
         let permit = Arc::clone(&client_slots).acquire_owned().await;
         match listener.accept().await {
             Ok((stream, _)) => {
-                let pages = Rc::clone(&pages);
+                let page_cache = Rc::clone(&page_cache);
                 tokio::task::spawn_local(async move {
-                    serve_client(&pages, stream).await;
+                    serve_client(&page_cache, stream).await;
                     drop(permit);
                 });
             }
@@ -73,9 +73,9 @@ async fn listen(
     first_attempt: io::Result<std::net::TcpListener>,
 ) -> TcpListener {
     let mut has_warned = false;
-    let mut attempt = first_attempt.and_then(TcpListener::from_std);
+    let mut bind_result = first_attempt.and_then(TcpListener::from_std);
     loop {
-        let error = match attempt {
+        let error = match bind_result {
             Ok(listener) => return listener,
             Err(error) => error,
         };
@@ -89,7 +89,7 @@ async fn listen(
             tracing::warn!(%address, %error, advice, "cannot bind the metrics listener");
         }
         sleep(RETRY_INTERVAL).await;
-        attempt = TcpListener::bind(address).await;
+        bind_result = TcpListener::bind(address).await;
     }
 }
 
@@ -115,7 +115,7 @@ impl PageCache {
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;
         }
-        match self.latest().await {
+        match self.current_page().await {
             Some(page) => {
                 let mut response = Response::new(Full::new(page));
                 response.headers_mut().insert(CONTENT_TYPE, PAGE_TYPE);
@@ -127,9 +127,9 @@ impl PageCache {
 
     /// The cached page, or a new one if it has expired; `None` if the control thread has exited.
     /// Concurrent requests wait for the same page.
-    async fn latest(&self) -> Option<Bytes> {
-        let mut latest = self.latest.lock().await;
-        if let Some((created, page)) = &*latest
+    async fn current_page(&self) -> Option<Bytes> {
+        let mut cached_page = self.cached_page.lock().await;
+        if let Some((created, page)) = &*cached_page
             && created.elapsed() < PAGE_TTL
         {
             return Some(page.clone());
@@ -138,9 +138,9 @@ impl PageCache {
         let now = Instant::now();
         self.scrape_requests.send(ScrapeRequest(sender)).ok()?;
         let (mut snapshot, deferred) = receiver.await.ok()?;
-        snapshot.complete(deferred).await;
-        let page = Bytes::from(families::page(&snapshot));
-        *latest = Some((now, page.clone()));
+        snapshot.read_deferred(deferred).await;
+        let page = Bytes::from(families::render_page(&snapshot));
+        *cached_page = Some((now, page.clone()));
         Some(page)
     }
 }

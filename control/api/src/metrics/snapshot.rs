@@ -38,8 +38,8 @@ pub(super) struct MetricsSnapshot {
     pub(super) keys: Vec<keys::Peer>,
     pub(super) services: services::View,
     /// The number of objects without their own series, by kind.
-    pub(super) omitted: BTreeMap<&'static str, usize>,
-    pub(super) learning: Learned,
+    pub(super) omitted_counts: BTreeMap<&'static str, usize>,
+    pub(super) mac_learning: Learned,
     pub(super) learned_macs: usize,
     pub(super) duplicate_macs: usize,
     pub(super) multicast_listeners: usize,
@@ -53,7 +53,7 @@ pub(super) struct MetricsSnapshot {
     /// Empty if this host is not in a cluster.
     pub(super) cluster: cluster::View,
     /// The usage of the cluster's pools; empty unless this host is a manager.
-    pub(super) pools: Vec<Usage>,
+    pub(super) pool_usage: Vec<Usage>,
 }
 
 /// The metrics of a network and of heddle's host stack in it.
@@ -75,7 +75,7 @@ pub(super) struct Network {
 pub(super) struct DeferredReads {
     /// The conntrack table, unless it has never had an entry.
     connections: Option<(Arc<Table>, Tick)>,
-    pools: Option<oneshot::Receiver<Result<AdminReply, Error>>>,
+    pool_usage: Option<oneshot::Receiver<Result<AdminReply, Error>>>,
 }
 
 /// Timeout for the managers' report of pool usage.
@@ -103,10 +103,10 @@ impl Reader {
         snapshot.read_objects(daemon);
         snapshot.read_host(switch);
         snapshot.cluster = cluster::View::of(daemon);
-        let pools = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
+        let pool_usage = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
         let has_entries = switch.plane.entries_created()[0] > 0;
         let connections = || (Arc::clone(switch.plane.connections()), switch.plane.now().tick());
-        let deferred = DeferredReads { connections: has_entries.then(connections), pools };
+        let deferred = DeferredReads { connections: has_entries.then(connections), pool_usage };
         snapshot.read_duration = start.elapsed();
         (snapshot, deferred)
     }
@@ -123,7 +123,7 @@ impl MetricsSnapshot {
         let peer =
             |peer: &Arc<_>| (peers::with_counters(switch, peer), counters::of_peer(switch, peer));
         self.peers = self.limited_rows("peers", model.peers.values(), peer);
-        self.sas = self.limited_rows("sas", sas::all(switch), |sa| sa);
+        self.sas = self.limited_rows("sas", sas::rows(switch), |sa| sa);
         self.keys =
             self.limited_rows("keys", keys::View::of(daemon).peers.into_iter(), |peer| peer);
         // Each backend of a service is one series, so backends are what counts against the limit.
@@ -134,7 +134,7 @@ impl MetricsSnapshot {
             has_room
         };
         let listed_services: Vec<_> = model.services.values().take_while(is_within_limit).collect();
-        self.omitted.insert("services", model.services.len() - listed_services.len());
+        self.omitted_counts.insert("services", model.services.len() - listed_services.len());
         self.services = services::View::of_services(switch, listed_services.into_iter());
     }
 
@@ -146,7 +146,7 @@ impl MetricsSnapshot {
         row: impl FnMut(T) -> R,
     ) -> Vec<R> {
         let rows = objects.by_ref().take(MAX_OBJECTS_PER_KIND).map(row).collect();
-        self.omitted.insert(kind, objects.count());
+        self.omitted_counts.insert(kind, objects.count());
         rows
     }
 
@@ -154,7 +154,7 @@ impl MetricsSnapshot {
         let plane = &switch.plane;
         // If a worker has exited, heddle is about to terminate, so reporting no workers is acceptable.
         self.workers = workers::View::of(switch).map(|view| view.workers).unwrap_or_default();
-        self.learning = counters::learned(plane.learning());
+        self.mac_learning = counters::learned(plane.learning());
         self.learned_macs = plane.fdb().len();
         self.duplicate_macs = switch.duplicates().rows().count();
         self.multicast_listeners = switch.snooper().rows().count();
@@ -170,34 +170,34 @@ impl MetricsSnapshot {
     }
 
     /// Counts the conntrack entries and fetches the pool usage. It runs on the metrics thread, because both are slow.
-    pub(super) async fn complete(&mut self, deferred: DeferredReads) {
+    pub(super) async fn read_deferred(&mut self, deferred: DeferredReads) {
         if let Some((table, now)) = deferred.connections {
             let entries = table.iter(now).inspect(|(connection, phase)| {
-                let kind = (protocol_label(connection.protocol), state_label(*phase));
-                *self.connections.entry(kind).or_default() += 1;
+                let labels = (protocol_label(connection.protocol), state_label(*phase));
+                *self.connections.entry(labels).or_default() += 1;
             });
             self.services.count(entries);
         }
-        if let Some(pools) = deferred.pools
+        if let Some(pools) = deferred.pool_usage
             && let Ok(Ok(Ok(AdminReply::Usage(usage)))) =
                 tokio::time::timeout(POOL_USAGE_TIMEOUT, pools).await
         {
-            self.pools = usage;
-            self.pools.truncate(MAX_OBJECTS_PER_KIND);
+            self.pool_usage = usage;
+            self.pool_usage.truncate(MAX_OBJECTS_PER_KIND);
         }
     }
 }
 
 fn network(switch: &Switch, network: &model::Network, endpoints: usize) -> Network {
     let name = &network.spec.name;
-    let host = switch.plane.host_counters(network);
+    let host_counters = switch.plane.host_counters(network);
     let free_counts = switch.inventory.ipam().left(name);
     Network {
         name: name.clone(),
         endpoints,
         free_addresses: free_counts.map(|(range, count)| (range.to_string(), count)).collect(),
-        received_packets: host.map_or(0, |host| host.received.read()),
-        sent_packets: host.map_or(0, |host| host.sent.read()),
-        drops: counters::drops(|reason| switch.plane.gateway_drops(network, reason)),
+        received_packets: host_counters.map_or(0, |host| host.received.read()),
+        sent_packets: host_counters.map_or(0, |host| host.sent.read()),
+        drops: counters::drop_counts(|reason| switch.plane.gateway_drops(network, reason)),
     }
 }

@@ -45,35 +45,35 @@ fn full_snapshot() -> MetricsSnapshot {
         ports: vec![ports::Row { port, network: network.clone(), serving_ports: 1, counts: counts() }],
         peers: vec![(peer, counts())],
         networks: vec![Network { name: network, free_addresses, drops: drops.clone(), ..Network::default() }],
-        workers: read::<workers::View>(json!({ "workers": [{
+        workers: from_json::<workers::View>(json!({ "workers": [{
             "worker": 0, "core": null, "batches": 1, "packets": 67, "packets_per_batch": 67.0,
             "sleeps": 1, "asleep_share": 0.5, "asleep_seconds": 1.5, "tracing": false,
             "capturing": false,
         }]}))
         .workers,
-        sas: read::<sas::View>(json!({ "sas": [{
+        sas: from_json::<sas::View>(json!({ "sas": [{
             "peer": "host-b", "direction": "in", "spi": "0x1", "cipher": "aes-128-gcm",
             "udp_encap": null, "packets": 1, "bytes": 67, "sequence_number": 1,
         }]}))
         .sas,
-        keys: read::<keys::View>(json!({ "fingerprint": "", "peers": [{
+        keys: from_json::<keys::View>(json!({ "fingerprint": "", "peers": [{
             "name": "host-b", "cipher": null, "age": 67, "renewal": null, "left": 257, "failure": null,
         }]}))
         .peers,
-        services: read::<services::View>(json!({ "services": listeners })),
-        omitted: BTreeMap::from([("peers", 0)]),
+        services: from_json::<services::View>(json!({ "services": listeners })),
+        omitted_counts: BTreeMap::from([("peers", 0)]),
         connections: BTreeMap::from([(("tcp", "open"), 67)]),
-        cluster: read::<cluster::View>(json!({ "host": 1, "refused": 0, "members": [{
+        cluster: from_json::<cluster::View>(json!({ "host": 1, "refused": 0, "members": [{
             "host": 1, "name": "host-a", "role": "manager", "decides": true, "leads": true,
             "state": "alive", "state_for": null, "address": "192.0.2.1:7946", "underlay": [],
             "fingerprint": format!("sha256:{}", "0f".repeat(32)), "version": 1,
         }]})),
-        pools: vec![usage],
+        pool_usage: vec![usage],
         ..MetricsSnapshot::default()
     }
 }
 
-fn read<T: serde::de::DeserializeOwned>(body: Value) -> T {
+fn from_json<T: serde::de::DeserializeOwned>(body: Value) -> T {
     serde_json::from_value(body).unwrap()
 }
 
@@ -104,7 +104,7 @@ fn families_of(page: &str) -> BTreeSet<&str> {
 
 #[test]
 fn page_has_a_well_formed_family_for_every_metric() {
-    let page = families::page(&full_snapshot());
+    let page = families::render_page(&full_snapshot());
     let families = families_of(&page);
     assert!(families.len() > 80, "{families:?}");
     for line in [
@@ -135,7 +135,7 @@ fn collect_queries(json: &Value) -> Vec<&str> {
 fn grafana_dashboard_uses_only_existing_metrics() {
     let dashboard: Value =
         serde_json::from_str(include_str!("../../../grafana/heddle.json")).unwrap();
-    let page = families::page(&full_snapshot());
+    let page = families::render_page(&full_snapshot());
     let families = families_of(&page);
     let queries = collect_queries(&dashboard);
     assert!(queries.len() > 25, "{queries:?}");
@@ -151,10 +151,10 @@ fn grafana_dashboard_uses_only_existing_metrics() {
 
 #[test]
 fn metrics_reflect_a_running_daemon() {
-    let mut fixture = TestDaemon::new(&crate::tests::FILE.replace("/24", "/29"));
+    let mut fixture = TestDaemon::new(&crate::tests::CONFIG.replace("/24", "/29"));
     let mut reader = Reader::new();
-    let mut page = |fixture: &TestDaemon| families::page(&reader.read(&fixture.daemon).0);
-    let before = page(&fixture);
+    let mut scrape = |fixture: &TestDaemon| families::render_page(&reader.read(&fixture.daemon).0);
+    let before = scrape(&fixture);
     families_of(&before);
     let free_line = "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/29\"} 4";
     assert!(before.contains(free_line), "{before}");
@@ -162,7 +162,7 @@ fn metrics_reflect_a_running_daemon() {
     assert!(!before.contains("heddle_cluster"), "{before}");
     let endpoint = json!({ "network": "web", "name": "x", "kind": "memory" });
     fixture.daemon.create(Kind::Endpoint, endpoint).unwrap();
-    let after = page(&fixture);
-    assert!(after.contains("heddle_network_endpoints{network=\"web\"} 2"), "{after}");
-    assert!(after.contains(&free_line.replace("} 4", "} 3")), "{after}");
+    let page_after = scrape(&fixture);
+    assert!(page_after.contains("heddle_network_endpoints{network=\"web\"} 2"), "{page_after}");
+    assert!(page_after.contains(&free_line.replace("} 4", "} 3")), "{page_after}");
 }

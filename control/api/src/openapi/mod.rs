@@ -15,7 +15,7 @@ use self::operation::JSON;
 /// Generates the OpenAPI 3.1 document.
 pub fn document() -> Value {
     let mut paths = Map::new();
-    for operation in routes::all() {
+    for operation in routes::all_operations() {
         paths.entry(&*operation.path).or_insert_with(|| json!({}))[operation.method] =
             operation.to_json();
     }

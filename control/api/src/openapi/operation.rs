@@ -11,13 +11,13 @@ pub(super) struct Operation {
     pub(super) method: &'static str,
     pub(super) path: String,
     summary: String,
-    query: Vec<Value>,
-    body: Option<Value>,
+    query_params: Vec<Value>,
+    body_schema: Option<Value>,
     success_status: u16,
     content_type: &'static str,
-    response: Value,
+    response_schema: Value,
     /// The error statuses in addition to `COMMON_ERRORS`.
-    errors: &'static [u16],
+    error_statuses: &'static [u16],
 }
 
 impl Operation {
@@ -27,62 +27,62 @@ impl Operation {
             method,
             path: path.to_owned(),
             summary: summary.to_owned(),
-            query: Vec::new(),
-            body: None,
+            query_params: Vec::new(),
+            body_schema: None,
             success_status: 200,
             content_type: JSON,
-            response: json!({ "type": "object", "maxProperties": 0 }),
-            errors: &[],
+            response_schema: json!({ "type": "object", "maxProperties": 0 }),
+            error_statuses: &[],
         }
     }
 
     pub(super) fn query(mut self, name: &str, description: &str, schema: Value) -> Self {
-        self.query.push(
+        self.query_params.push(
             json!({ "name": name, "in": "query", "description": description, "schema": schema }),
         );
         self
     }
 
     pub(super) fn body(self, schema: Value) -> Self {
-        Self { body: Some(schema), ..self }
+        Self { body_schema: Some(schema), ..self }
     }
 
-    pub(super) fn returns(self, response: Value) -> Self {
-        Self { response, ..self }
+    pub(super) fn returns(self, response_schema: Value) -> Self {
+        Self { response_schema, ..self }
     }
 
-    pub(super) fn streams(self, content_type: &'static str, response: Value) -> Self {
-        Self { content_type, response, ..self }
+    pub(super) fn streams(self, content_type: &'static str, response_schema: Value) -> Self {
+        Self { content_type, response_schema, ..self }
     }
 
-    pub(super) fn status(self, success_status: u16) -> Self {
+    pub(super) fn with_status(self, success_status: u16) -> Self {
         Self { success_status, ..self }
     }
 
-    pub(super) fn errors(self, errors: &'static [u16]) -> Self {
-        Self { errors, ..self }
+    pub(super) fn errors(self, error_statuses: &'static [u16]) -> Self {
+        Self { error_statuses, ..self }
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let content = json!({ self.content_type: { "schema": self.response } });
+        let content = json!({ self.content_type: { "schema": self.response_schema } });
         let success =
             (&self.success_status, json!({ "description": "Success.", "content": content }));
         let error = |status| (status, json!({ "$ref": "#/components/responses/Refused" }));
-        let responses = COMMON_ERRORS.iter().chain(self.errors).map(error).chain([success]);
+        let responses = COMMON_ERRORS.iter().chain(self.error_statuses).map(error).chain([success]);
         let responses: Map<_, _> =
             responses.map(|(status, response)| (status.to_string(), response)).collect();
         let mut json =
             json!({ "operationId": self.id(), "summary": self.summary, "responses": responses });
         let names =
             self.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-        let in_path = names.map(|name| {
+        let path_params = names.map(|name| {
             json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } })
         });
-        let parameters: Vec<Value> = in_path.chain(self.query.iter().cloned()).collect();
+        let parameters: Vec<Value> = path_params.chain(self.query_params.iter().cloned()).collect();
         if !parameters.is_empty() {
             json["parameters"] = parameters.into();
         }
-        if let Some(body) = &self.body {
+        if let Some(body) = &self.body_schema {
             json["requestBody"] = json!({ "content": { JSON: { "schema": body } } });
         }
         json

@@ -20,7 +20,7 @@ use crate::show::Topic;
 use crate::swarm::{Address, Binding, SubmitResult, SwarmNetwork, Tasks};
 use crate::upgrade::Upgrade;
 
-pub(super) fn all() -> impl Iterator<Item = Operation> {
+pub(super) fn all_operations() -> impl Iterator<Item = Operation> {
     let topics =
         Topic::ALL.into_iter().map(|topic| show_route(topic, &format!("/v1/{}", topic.name())));
     let groups = [
@@ -35,9 +35,9 @@ pub(super) fn all() -> impl Iterator<Item = Operation> {
 
 fn show_route(topic: Topic, path: &str) -> Operation {
     let summary = format!("Get the data of `heddle show {}`.", topic.name());
-    let names = "Show the names of containers in place of those of their endpoints.";
+    let names_help = "Show the names of containers in place of those of their endpoints.";
     let operation = Operation::new("get", path, &summary)
-        .query("names", names, json!({ "enum": ["containers"] }))
+        .query("names", names_help, json!({ "enum": ["containers"] }))
         .returns(component(topic.name()));
     match topic {
         Topic::Fdb
@@ -57,7 +57,7 @@ fn show_route(topic: Topic, path: &str) -> Operation {
 fn object_routes(kind: Kind) -> Vec<Operation> {
     let (segment, topic) = collection(kind);
     let (list_path, item_path) = (format!("/v1/{segment}"), format!("/v1/{segment}/{{name}}"));
-    let object = || component(&kind.to_string());
+    let object_schema = || component(&kind.to_string());
     let mut new_object = kind.schema().to_json();
     // The API addresses a remote endpoint by name, so its schema must require `name`.
     if let (Kind::Remote, Some(required)) = (kind, new_object["required"].as_array_mut()) {
@@ -66,15 +66,15 @@ fn object_routes(kind: Kind) -> Vec<Operation> {
     let mut operations = vec![
         Operation::new("post", &list_path, &format!("Create a persistent {kind}."))
             .body(new_object)
-            .status(201)
-            .returns(object())
+            .with_status(201)
+            .returns(object_schema())
             .errors(&[409, 422, 500, 503]),
         Operation::new("get", &item_path, &format!("Get one {kind}, with defaults."))
-            .returns(object())
+            .returns(object_schema())
             .errors(&[404]),
         Operation::new("patch", &item_path, &format!("Update one {kind} (RFC 7396)."))
             .body(patch(kind))
-            .returns(object())
+            .returns(object_schema())
             .errors(&[404, 409, 422, 500, 503]),
         Operation::new("delete", &item_path, &format!("Remove one {kind}."))
             .errors(&[404, 409, 500, 503]),
@@ -87,18 +87,18 @@ fn object_routes(kind: Kind) -> Vec<Operation> {
 }
 
 fn records_routes() -> Vec<Operation> {
-    let table = "/v1/networks/{name}/records/{table}";
-    let record = &format!("{table}/{{key}}");
-    let watch = "Stream the records and then their changes, one event per line.";
+    let table_path = "/v1/networks/{name}/records/{table}";
+    let record_path = &format!("{table_path}/{{key}}");
+    let watch_summary = "Stream the records and then their changes, one event per line.";
     vec![
-        Operation::new("get", table, "List a table of plugin data, from all live hosts.")
-            .query("watch", watch, json!({ "type": "boolean" }))
+        Operation::new("get", table_path, "List a table of plugin data, from all live hosts.")
+            .query("watch", watch_summary, json!({ "type": "boolean" }))
             .returns(json!({ "anyOf": [response::<Records>(), response::<Event>()] }))
             .errors(&[404, 409, 422]),
-        Operation::new("put", record, "Put a record that this host owns.")
+        Operation::new("put", record_path, "Put a record that this host owns.")
             .body(request::<Put>())
             .errors(&[404, 409, 422, 500]),
-        Operation::new("delete", record, "Delete a record that this host owns.")
+        Operation::new("delete", record_path, "Delete a record that this host owns.")
             .errors(&[404, 500]),
     ]
 }
@@ -137,9 +137,9 @@ fn swarm_routes() -> Vec<Operation> {
     let put = |resource: &str, summary: &str| {
         Operation::new("put", &format!("/v1/swarm/{resource}"), summary).errors(&[409, 500, 503])
     };
-    let status = "Get what the cluster has recorded about Docker swarms.";
+    let status_summary = "Get what the cluster has recorded about Docker swarms.";
     vec![
-        Operation::new("get", "/v1/swarm", status).returns(response::<SwarmStatus>()),
+        Operation::new("get", "/v1/swarm", status_summary).returns(response::<SwarmStatus>()),
         put("services", "Make the cluster's services match those of a swarm.")
             .body(request::<SwarmServices>())
             .returns(response::<SubmitResult>()),
@@ -161,7 +161,7 @@ fn process_routes() -> Vec<Operation> {
             .errors(&[409, 422, 500]),
         Operation::new("post", "/v1/stop", stop)
             .body(request::<Stop>())
-            .status(202)
+            .with_status(202)
             .returns(object("detach", json!({ "type": "boolean" }))),
         Operation::new("post", "/v1/upgrade", upgrade)
             .body(request::<Upgrade>())

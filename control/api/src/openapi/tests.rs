@@ -8,7 +8,7 @@ use super::super::tests::{Client, with_server};
 use super::document;
 use crate::show::Topic;
 
-const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
+const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
                     [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n\
                     [underlay]\ndevice = \"lo\"\naddress = \"127.0.0.67\"\nio = \"udp\"\nvxlan_port = 46767\n\
                     [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/24\"]\n\
@@ -87,7 +87,7 @@ const FAILING_CALLS: &[(&str, u16)] = &[
 fn every_route_matches_the_openapi_document() {
     let document = document();
     let mut tested_routes = BTreeSet::new();
-    with_server(FILE, async |client, _| {
+    with_server(CONFIG, async |client, _| {
         let topics =
             Topic::ALL.map(|topic| format!("get {}?limit=1&names=containers", topic.name()));
         for line in

@@ -61,16 +61,16 @@ impl View {
     /// Builds the view, with at most `limit` connections.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let (table, now) = (switch.plane.connections(), switch.plane.now().tick());
-        let names = switch.inventory.model().segments();
+        let network_names = switch.inventory.model().segments();
         let tables = switch.plane.tables();
-        let connection = |(entry, phase): (pipelines::tables::conntrack::Connection, Phase)| {
+        let to_row = |(entry, phase): (pipelines::tables::conntrack::Connection, Phase)| {
             // For an egress connection, the table stores the external host as the client.
             let (client, backend) = match tables.is_turned(&entry) {
                 true => (entry.backend, entry.client),
                 false => (entry.client, entry.backend),
             };
             Connection {
-                network: names.get(&entry.segment).cloned().unwrap_or_default(),
+                network: network_names.get(&entry.segment).cloned().unwrap_or_default(),
                 protocol: protocol_label(entry.protocol).to_owned(),
                 client: client.into(),
                 service: entry.service.into(),
@@ -83,17 +83,17 @@ impl View {
         for entry in table.iter(now) {
             *counts.entry(tables.client_of(&entry.0)).or_default() += 1;
             if connections.len() < limit {
-                connections.push(connection(entry));
+                connections.push(to_row(entry));
             } else {
                 omitted += 1;
             }
         }
-        let client = |(client, connections): (Neighbor, usize)| Client {
-            network: names.get(&client.segment).cloned().unwrap_or_default(),
+        let to_client_row = |(client, connections): (Neighbor, usize)| Client {
+            network: network_names.get(&client.segment).cloned().unwrap_or_default(),
             address: client.address.into(),
             connections,
         };
-        let mut clients: Vec<_> = counts.into_iter().map(client).collect();
+        let mut clients: Vec<_> = counts.into_iter().map(to_client_row).collect();
         clients.sort_unstable_by(|a, b| {
             (b.connections, &a.network, a.address).cmp(&(a.connections, &b.network, b.address))
         });

@@ -148,7 +148,7 @@ impl View {
     /// Builds the view from the switch's current counters.
     pub fn of(switch: &Switch) -> Self {
         let model = switch.inventory.model();
-        let ports = switch.ports.iter().map(|(_, port)| (port.label(model), of_port(port)));
+        let ports = switch.ports.iter().map(|(_, port)| (port.label(model), port_counts_of(port)));
         let peers =
             model.peers.values().map(|peer| (peer.spec.name.clone(), of_peer(switch, peer)));
         Self {
@@ -156,7 +156,7 @@ impl View {
             learning: learned(switch.plane.learning()),
             balancing: balanced(switch.plane.balancing()),
             stations: switch.plane.fdb().len(),
-            meanings: descriptions::all(),
+            meanings: descriptions::by_counter(),
         }
     }
 
@@ -218,7 +218,7 @@ impl Balanced {
     }
 }
 
-pub(crate) fn of_port(port: &Port) -> Counts {
+pub(crate) fn port_counts_of(port: &Port) -> Counts {
     let (xdp, af_xdp) = (port.program().map(Xdp::from), port.sockets().map(AfXdp::from));
     Counts { xdp, af_xdp, ..counts(&port.counters) }
 }
@@ -238,14 +238,14 @@ pub(crate) fn counts(counters: &[Arc<PortCounters>]) -> Counts {
         copies: total(|c| &c.copies),
         segments: total(|c| &c.segments),
         punted: total(|c| &c.punted),
-        drops: drops(|reason| sum(counters, |c| c.drops.of(reason).read())),
+        drops: drop_counts(|reason| sum(counters, |c| c.drops.of(reason).read())),
         xdp: None,
         af_xdp: None,
     }
 }
 
 /// The non-zero drop counts, by reason name.
-pub(crate) fn drops(count: impl Fn(Reason) -> u64) -> BTreeMap<String, u64> {
+pub(crate) fn drop_counts(count: impl Fn(Reason) -> u64) -> BTreeMap<String, u64> {
     let counts = pipelines::drops::explanations().map(|info| (info, count(info.reason)));
     let counts = counts.filter(|(_, count)| *count > 0);
     counts.map(|(info, count)| (info.symbol.to_owned(), count)).collect()
@@ -267,25 +267,27 @@ impl From<XskStats> for AfXdp {
 
 /// Sums the workers' load-balancing counters.
 pub(crate) fn balanced(workers: &[Arc<Balancing>]) -> Balanced {
-    let add = |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
+    let total =
+        |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Balanced {
-        begun: add(|b| &b.begun),
-        other_ports: add(|b| &b.other_ports),
-        masqueraded: add(|b| &b.masqueraded),
-        without_backend: add(|b| &b.without_backend),
-        allowed: add(|b| &b.allowed),
+        begun: total(|b| &b.begun),
+        other_ports: total(|b| &b.other_ports),
+        masqueraded: total(|b| &b.masqueraded),
+        without_backend: total(|b| &b.without_backend),
+        allowed: total(|b| &b.allowed),
     }
 }
 
 /// Sums the workers' MAC learning counters.
 pub(crate) fn learned(workers: &[Arc<Learning>]) -> Learned {
-    let add = |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
+    let total =
+        |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Learned {
-        learned: add(|l| &l.learned),
-        moved: add(|l| &l.moved),
-        evicted: add(|l| &l.evicted),
-        refused: add(|l| &l.refused),
-        full: add(|l| &l.full),
+        learned: total(|l| &l.learned),
+        moved: total(|l| &l.moved),
+        evicted: total(|l| &l.evicted),
+        refused: total(|l| &l.refused),
+        full: total(|l| &l.full),
     }
 }
 
@@ -304,7 +306,7 @@ mod tests {
             learning: Learned { moved: 1, ..Learned::default() },
             balancing: Balanced::default(),
             stations: 0,
-            meanings: descriptions::all(),
+            meanings: descriptions::by_counter(),
         };
         let text = view.table().to_string();
         let lines: Vec<Vec<&str>> =
@@ -330,7 +332,7 @@ mod tests {
             .chain(learned)
             .chain(balanced);
         for name in names.chain(["stations".to_owned()]) {
-            assert!(descriptions::all()[&name].ends_with('.'), "{name}");
+            assert!(descriptions::by_counter()[&name].ends_with('.'), "{name}");
         }
     }
 

@@ -74,7 +74,7 @@ pub(crate) fn of(name: &str) -> &'static str {
 }
 
 /// All descriptions, including those of drop reasons, by counter name.
-pub(super) fn all() -> BTreeMap<String, String> {
+pub(super) fn by_counter() -> BTreeMap<String, String> {
     let counters =
         DESCRIPTIONS.map(|(name, description)| (name.to_owned(), description.to_owned()));
     let drops = pipelines::drops::explanations().map(|explanation| {

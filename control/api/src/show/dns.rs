@@ -82,12 +82,12 @@ impl View {
                 Vec::from_iter(row.addresses.iter().map(IpAddr::to_string)).join(" ")
             })
             .build();
-        let more = if self.more { "and more; raise --limit to show them\n" } else { "" };
+        let limit_note = if self.more { "and more; raise --limit to show them\n" } else { "" };
         let Questions { received, own, cached, forwarded, failed, refused, crowded, lost, strange } =
             self.questions;
         let (cache_len, under_way, containers) = (self.cached, self.under_way, self.containers);
         format!(
-            "{table}{more}\n{received} queries: {own} answered by heddle, {cached} from the cache, \
+            "{table}{limit_note}\n{received} queries: {own} answered by heddle, {cached} from the cache, \
              {forwarded} forwarded\n{failed} failed, {refused} refused, {crowded} over the limit, \
              {lost} responses lost, {strange} mismatched responses\n{cache_len} responses cached, \
              {under_way} queries in flight, 127.0.0.11 in {containers} containers\n"

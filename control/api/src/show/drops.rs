@@ -55,11 +55,11 @@ impl View {
 
     /// Formats the reasons with a non-zero count for the terminal.
     pub fn table(&self) -> Table {
-        let at_port = |entry: &AtPort| format!("{} ({})", entry.port, entry.count);
+        let format_entry = |entry: &AtPort| format!("{} ({})", entry.port, entry.count);
         Table::of(self.drops.iter().filter(|drop| drop.count > 0), "nothing was dropped")
             .left("reason", |drop| &drop.reason)
             .count("count", |drop| drop.count)
-            .left("ports", |drop| Vec::from_iter(drop.ports.iter().map(at_port)).join(", "))
+            .left("ports", |drop| Vec::from_iter(drop.ports.iter().map(format_entry)).join(", "))
             .left("description", |drop| &drop.sentence)
             .build()
     }
@@ -71,14 +71,14 @@ fn count_by_port(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
         let count = sum(&port.counters, |c| c.drops.of(reason).read());
         (count, port.label(switch.inventory.model()))
     });
-    let gateways = switch.inventory.model().networks.values().map(|network| {
+    let gateway_drops = switch.inventory.model().networks.values().map(|network| {
         (switch.plane.gateway_drops(network, reason), format!("gateway of {}", network.spec.name))
     });
-    let peers = switch.inventory.model().peers.values().map(|peer| {
+    let peer_drops = switch.inventory.model().peers.values().map(|peer| {
         let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
         (sum(counters, |c| c.drops.of(reason).read()), peer.spec.name.clone())
     });
-    let counts = counts.chain(gateways).chain(peers).filter(|(count, _)| *count > 0);
+    let counts = counts.chain(gateway_drops).chain(peer_drops).filter(|(count, _)| *count > 0);
     let mut ports: Vec<(u64, String)> = counts.collect();
     let total = ports.iter().map(|(count, _)| count).sum();
     ports.sort_by(|a, b| b.cmp(a));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::duplicates::Row;
 
-use super::table::{Table, or_dash, seconds};
+use super::table::{Table, or_dash, seconds_cell};
 
 /// The body of `/v1/duplicates`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -78,8 +78,8 @@ impl View {
                 State::Misplaced => "misplaced",
             })
             .right("count", |row| row.count)
-            .right("age", |row| seconds(Some(row.age)))
-            .right("hold-down", |row| seconds(row.held))
+            .right("age", |row| seconds_cell(Some(row.age)))
+            .right("hold-down", |row| seconds_cell(row.held))
             .build();
         match self.missed {
             0 => table.to_string(),

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Table, seconds};
+use super::table::{Table, seconds_cell};
 
 /// Default row limit.
 pub const LIMIT: usize = 10_000;
@@ -61,13 +61,13 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let kind = |kind| if kind == Kind::Learned { "learned" } else { "configured" };
+        let kind_text = |kind| if kind == Kind::Learned { "learned" } else { "configured" };
         Table::of(&self.fdb, "no MAC addresses")
             .left("network", |entry| &entry.network)
             .left("mac", |entry| &entry.mac)
             .left("port", |entry| &entry.port)
-            .left("kind", |entry| kind(entry.kind))
-            .right("age", |entry| seconds(entry.age))
+            .left("kind", |entry| kind_text(entry.kind))
+            .right("age", |entry| seconds_cell(entry.age))
             .build()
             .text(self.omitted)
     }

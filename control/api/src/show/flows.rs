@@ -63,10 +63,10 @@ impl View {
         let Some(sweeper) = switch.plane.offloaded() else { return view };
         let (devices, tables) = (sweeper.devices(), switch.plane.tables());
         let ports: HashMap<_, _> = switch.inventory.model().ports().collect();
-        let name = |port| ports.get(&port).map(|name| (*name).to_owned());
-        let port_name = |fields: &Fields| name(devices.end(&tables, fields)?.0);
+        let name_of_port = |port| ports.get(&port).map(|name| (*name).to_owned());
+        let port_name = |fields: &Fields| name_of_port(devices.end(&tables, fields)?.0);
         let rows = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());
-        view.ports = rows.filter_map(|row| name(row.port)).collect();
+        view.ports = rows.filter_map(|row| name_of_port(row.port)).collect();
         let live = || sweeper.table().entries().filter(Entry::is_live);
         view.total = live().count();
         view.flows = live().filter_map(|entry| Flow::of(entry, port_name)).take(limit).collect();
@@ -96,7 +96,7 @@ impl View {
 impl Flow {
     fn of(entry: Entry<'_>, name: impl Fn(&Fields) -> Option<String>) -> Option<Self> {
         let decision @ Decision { matched, result, .. } = entry.decision();
-        let end = |socket: SocketAddr| FlowEnd {
+        let to_flow_end = |socket: SocketAddr| FlowEnd {
             address: socket.ip(),
             port: (socket.port() != 0).then_some(socket.port()),
         };
@@ -104,8 +104,8 @@ impl Flow {
             from: name(&matched)?,
             to: name(&result)?,
             protocol: protocol_name(matched.protocol).to_owned(),
-            matched: matched.sockets().map(end),
-            translated: decision.translates().then(|| result.sockets().map(end)),
+            matched: matched.sockets().map(to_flow_end),
+            translated: decision.translates().then(|| result.sockets().map(to_flow_end)),
             packets: entry.notes().packets.load(Relaxed),
             bytes: entry.notes().bytes.load(Relaxed),
         })

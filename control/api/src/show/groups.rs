@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Table, seconds};
+use super::table::{Table, seconds_cell};
 
 /// The body of `/v1/groups`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -59,7 +59,7 @@ impl View {
         let networks = switch.inventory.model().segments();
         let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
         let (rows, now) = (|| switch.snooper().rows(), Duration::from(switch.plane.now()));
-        let row = |row: Row| Listener {
+        let to_listener = |row: Row| Listener {
             network: networks.get(&row.segment).cloned().unwrap_or_default(),
             group: row.group.map(|group| group.to_string()),
             port: ports.get(&row.port).copied().unwrap_or("-").to_owned(),
@@ -72,7 +72,7 @@ impl View {
                 ForwardReason::TooMany => Reason::TooManyGroups,
             },
         };
-        let mut groups: Vec<_> = rows().take(limit).map(row).collect();
+        let mut groups: Vec<_> = rows().take(limit).map(to_listener).collect();
         let omitted = rows().count() - groups.len();
         groups.sort();
         Self { groups, omitted }
@@ -84,7 +84,7 @@ impl View {
             .left("network", |row| &row.network)
             .left("group", |row| row.group.as_deref().unwrap_or("all"))
             .left("port", |row| &row.port)
-            .right("expires", |row| seconds(row.expires))
+            .right("expires", |row| seconds_cell(row.expires))
             .left("reason", |row| match row.why {
                 Reason::Member => "member",
                 Reason::Leaving => "leaving",

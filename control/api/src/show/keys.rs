@@ -8,7 +8,7 @@ use daemon::Daemon;
 use keys::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::table::{Table, or_dash, seconds};
+use super::table::{Table, or_dash, seconds_cell};
 
 /// The body of `/v1/keys`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -43,13 +43,13 @@ impl View {
         let peers = daemon.switch().inventory.model().peers.values();
         let peers = peers.filter_map(|peer| {
             let status = keys.get(&PeerId::from(&**peer))?;
-            let sending = status.sending.as_ref();
+            let outbound_keys = status.sending.as_ref();
             Some(Peer {
                 name: peer.spec.name.clone(),
-                cipher: sending.map(|sending| sending.cipher.to_string()),
-                age: sending.map(|sending| sending.age.as_secs()),
+                cipher: outbound_keys.map(|sending| sending.cipher.to_string()),
+                age: outbound_keys.map(|sending| sending.age.as_secs()),
                 renewal: status.renewal.as_ref().map(Duration::as_secs),
-                left: sending.map(|sending| sending.left.as_secs()),
+                left: outbound_keys.map(|sending| sending.left.as_secs()),
                 failure: status.failure.as_ref().map(ToString::to_string),
             })
         });
@@ -61,9 +61,9 @@ impl View {
         let table = Table::of(&self.peers, "no keys negotiated with any peer")
             .left("peer", |peer| &peer.name)
             .left("cipher", |peer| or_dash(peer.cipher.as_ref()))
-            .right("age", |peer| seconds(peer.age))
-            .right("rekey in", |peer| seconds(peer.renewal))
-            .right("expires in", |peer| seconds(peer.left))
+            .right("age", |peer| seconds_cell(peer.age))
+            .right("rekey in", |peer| seconds_cell(peer.renewal))
+            .right("expires in", |peer| seconds_cell(peer.left))
             .left("problem", |peer| or_dash(peer.failure.as_ref()))
             .build();
         format!("this host is {}\n{table}", self.fingerprint)

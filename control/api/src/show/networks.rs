@@ -78,12 +78,12 @@ impl View {
     /// Builds the view, including the cluster's networks that this host has not joined.
     pub fn of(daemon: &Daemon) -> Self {
         let model = daemon.switch().inventory.model();
-        let count = endpoint_counts(model);
+        let endpoint_count = endpoint_counts(model);
         let networks = model.networks.iter().map(|(name, network)| {
             let is_cluster_managed =
                 network.origin == Origin::Api && daemon.definition(name).is_some();
             let origin = if is_cluster_managed { Origin::Cluster } else { network.origin };
-            let mut row = row(&network.spec, origin, count(name));
+            let mut row = row(&network.spec, origin, endpoint_count(name));
             let host = &daemon.switch().host_network;
             for (subnet_row, subnet) in row.subnets.iter_mut().zip(&network.spec.subnets) {
                 let conflict =
@@ -108,7 +108,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        let join = |network: &Network, field: fn(&Subnet) -> Option<&str>| {
+        let join_subnets = |network: &Network, field: fn(&Subnet) -> Option<&str>| {
             or_dash(Some(Vec::from_iter(network.subnets.iter().filter_map(field)).join(" ")))
         };
         Table::of(&self.networks, "no networks")
@@ -116,8 +116,8 @@ impl View {
             .left("origin", |network| &network.origin)
             .left("driver", |network| &network.driver)
             .left("parent", |network| or_dash(network.parent_cell()))
-            .left("subnets", |network| join(network, |subnet| Some(&subnet.prefix)))
-            .left("gateways", |network| join(network, |subnet| subnet.gateway.as_deref()))
+            .left("subnets", |network| join_subnets(network, |subnet| Some(&subnet.prefix)))
+            .left("gateways", |network| join_subnets(network, |subnet| subnet.gateway.as_deref()))
             .right("mtu", |network| network.mtu)
             .right("endpoints", |network| network.endpoints)
             .left("flags", |network| or_dash(Some(network.flags_cell())))

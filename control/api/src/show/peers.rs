@@ -59,7 +59,7 @@ impl View {
         }
         let endpoints = |peer: &ModelPeer| endpoints.get(&peer.id).copied().unwrap_or_default();
         let names = model.segments();
-        let row = |peer: &ModelPeer| {
+        let peer_row = |peer: &ModelPeer| {
             let row = with_counters(switch, peer);
             Peer {
                 networks: peer.segments.iter().filter_map(|s| names.get(s).cloned()).collect(),
@@ -68,7 +68,7 @@ impl View {
                 ..row
             }
         };
-        Self { peers: model.peers.values().map(|peer| row(peer)).collect() }
+        Self { peers: model.peers.values().map(|peer| peer_row(peer)).collect() }
     }
 
     /// Formats the view for the terminal.
@@ -80,7 +80,7 @@ impl View {
             .right("endpoints", |peer| peer.endpoints)
             .right("mtu", |peer| peer.mtu)
             .right("path mtu", |peer| or_dash(peer.path.map(|path| path.mtu)))
-            .left("path", Peer::state)
+            .left("path", Peer::state_cell)
             .count("rx packets", |peer| peer.rx_packets)
             .count("rx bytes", |peer| peer.rx_bytes)
             .count("tx packets", |peer| peer.tx_packets)
@@ -92,8 +92,8 @@ impl View {
 
 impl Peer {
     /// The text of the table's state column, which describes the path to the peer.
-    fn state(&self) -> String {
-        let path = match self.path.map(|path| path.state) {
+    fn state_cell(&self) -> String {
+        let path_text = match self.path.map(|path| path.state) {
             None => "-",
             Some(State::Base) => "new",
             Some(State::Searching) => "searching",
@@ -101,7 +101,7 @@ impl Peer {
             Some(State::Error) => "mtu too small",
             Some(State::Unanswered) => "no response",
         };
-        self.reason.clone().unwrap_or_else(|| path.to_owned())
+        self.reason.clone().unwrap_or_else(|| path_text.to_owned())
     }
 }
 

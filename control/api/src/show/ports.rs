@@ -152,11 +152,11 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
         drops: sum(&port.counters, |c| c.drops.total()),
         ..Port::default()
     };
-    let uplink = |row| Port { origin: "network".to_owned(), kind: "uplink".to_owned(), ..row };
+    let as_uplink = |row| Port { origin: "network".to_owned(), kind: "uplink".to_owned(), ..row };
     match &port.owner {
         // This endpoint is heddle's port in a Linux bridge.
         Owner::Endpoint(endpoint) if row.name != endpoint.spec.name => {
-            uplink(Port { mac: endpoint.mac.to_string(), ..row })
+            as_uplink(Port { mac: endpoint.mac.to_string(), ..row })
         }
         Owner::Endpoint(endpoint) => Port {
             origin: origin(endpoint.origin),
@@ -166,7 +166,7 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
             addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
             ..row
         },
-        Owner::Uplink(_) => uplink(row),
+        Owner::Uplink(_) => as_uplink(row),
         Owner::Underlay(underlay) => {
             let address = Some(underlay.address).filter(|address| !address.is_unspecified());
             let addresses = address.iter().map(ToString::to_string).collect();

@@ -53,8 +53,8 @@ impl View {
             Some((endpoint.segment, &spec.network, Some(&spec.name), spec.acl.as_ref()?, compiled))
         });
         let network_acls = model.networks.values().filter_map(|network| {
-            let compiled = tables.rules.row(network.id.index())?.as_deref()?;
-            Some((network.id, &network.spec.name, None, network.spec.acl.as_ref()?, compiled))
+            let compiled_acl = tables.rules.row(network.id.index())?.as_deref()?;
+            Some((network.id, &network.spec.name, None, network.spec.acl.as_ref()?, compiled_acl))
         });
         let mut view = Self { rules: Vec::new(), omitted: 0 };
         for (segment, network, endpoint, acl, compiled) in endpoint_acls.chain(network_acls) {

@@ -134,12 +134,12 @@ impl View {
         }
         for (conntrack_key, service, backend) in connections {
             let (key, port) = (key_of(conntrack_key, service, backend), service.port());
-            let find = |address: Option<IpAddr>| {
+            let find_row = |address: Option<IpAddr>| {
                 let (_, range) =
                     ranges.range((key, address, 0)..=(key, address, port)).next_back()?;
                 Some(*range).filter(|(last, ..)| port <= *last)
             };
-            if let Some((_, row, index)) = find(Some(service.ip())).or_else(|| find(None)) {
+            if let Some((_, row, index)) = find_row(Some(service.ip())).or_else(|| find_row(None)) {
                 self.services[row].backends[index].connections += 1;
             }
         }
@@ -200,7 +200,7 @@ impl Listener {
 
 impl Backend {
     /// Whether the backend accepts new connections.
-    pub(crate) fn serves(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         self.state == "active" && self.weight > 0 && self.health.as_ref().is_none_or(|h| h.is_up)
     }
 
@@ -262,9 +262,9 @@ impl ViewBuilder<'_> {
             let bind_address = published.address.as_ref().map(std::slice::from_ref);
             for &ip in bind_address.unwrap_or(&host_addresses) {
                 // If the network lacks this address's IP version, the userland proxy relays to backends of the other version.
-                let v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
+                let is_v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
                 let address = published.port.map(|port| SocketAddr::new(ip, port));
-                rows.push(listener(port, v4, address, Some(published)));
+                rows.push(listener(port, is_v4, address, Some(published)));
             }
         }
         rows

@@ -102,9 +102,9 @@ impl Table {
         let old = old.iter().flat_map(|old| &old.rows);
         let old: HashMap<_, _> = old.map(|row| (&row[..key_len.min(row.len())], row)).collect();
         let row = |row: &Vec<String>| {
-            let old = old.get(&row[..key_len]);
+            let old_row = old.get(&row[..key_len]);
             let cells = self.columns.iter().enumerate().flat_map(|(index, column)| {
-                let rate = || rate(&row[index], old?.get(index)?, elapsed?);
+                let rate = || rate(&row[index], old_row?.get(index)?, elapsed?);
                 let rate = is_counter(column).then(|| rate().unwrap_or_else(|| "-".to_owned()));
                 [Some(row[index].clone()), rate].into_iter().flatten()
             });
@@ -148,7 +148,7 @@ pub(super) fn or_dash(text: Option<impl ToString>) -> String {
 }
 
 /// A time such as `5s`, or a dash.
-pub(super) fn seconds(time: Option<impl fmt::Display>) -> String {
+pub(super) fn seconds_cell(time: Option<impl fmt::Display>) -> String {
     or_dash(time.map(|seconds| format!("{seconds}s")))
 }
 

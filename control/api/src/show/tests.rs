@@ -16,7 +16,7 @@ fn rows<const N: usize>(base: Value, changes: [Value; N]) -> Value {
 }
 
 #[track_caller]
-fn shown(topic: Topic, body: Value) -> String {
+fn render(topic: Topic, body: Value) -> String {
     topic.shown(body).unwrap().to_string()
 }
 
@@ -28,12 +28,12 @@ fn ports_are_sorted_and_shown_with_their_state() {
         "state": "serving", "rx_packets": 1, "rx_bytes": 98, "tx_packets": 12, "tx_bytes": 3456,
         "drops": 0,
     });
-    let waiting = json!({
+    let waiting_port = json!({
         "name": "b", "state": "waiting", "reason": "no namespace", "addresses": [],
         "kind": "memory", "device": null, "netns": null,
     });
     let small_mtu = json!({ "name": "d", "io": "af_packet", "reason": "its MTU is 67" });
-    let changes = [waiting, json!({}), json!({ "name": "c", "io": "af_packet" }), small_mtu];
+    let changes = [waiting_port, json!({}), json!({ "name": "c", "io": "af_packet" }), small_mtu];
     let expected = "\
 PORT  NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE
 a     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving
@@ -41,7 +41,7 @@ b     web      file    memory       02:42:0a:00:09:41  -                        
 c     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet
 d     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet, but its MTU is 67
 ";
-    assert_eq!(shown(Topic::Ports, json!({ "ports": rows(port, changes) })), expected);
+    assert_eq!(render(Topic::Ports, json!({ "ports": rows(port, changes) })), expected);
 }
 
 #[test]
@@ -75,21 +75,21 @@ web      file    bridge  -                          10.0.9.0/24 fd00:9::/64  10.
 lan10    file    vlan    eth1 vlan 10               10.0.8.0/24              -                   1500        257  -
 all      file    vlan    eth1 vlans 10 20 native 1  -                        -                   1500        257  any source
 ";
-    assert_eq!(shown(Topic::Networks, json!({ "networks": networks })), expected);
+    assert_eq!(render(Topic::Networks, json!({ "networks": networks })), expected);
 }
 
 #[test]
 fn learned_entries_are_shown_with_their_age() {
-    let configured = json!({ "mac": "02:42:0a:00:09:41", "kind": "configured" });
-    let learned = json!({ "mac": "02:42:0a:00:09:42", "kind": "learned", "age": 257 });
-    let fdb = rows(json!({ "network": "web", "port": "web-1" }), [configured, learned]);
+    let static_entry = json!({ "mac": "02:42:0a:00:09:41", "kind": "configured" });
+    let learned_entry = json!({ "mac": "02:42:0a:00:09:42", "kind": "learned", "age": 257 });
+    let fdb = rows(json!({ "network": "web", "port": "web-1" }), [static_entry, learned_entry]);
     let expected = "\
 NETWORK  MAC                PORT   KIND         AGE
 web      02:42:0a:00:09:41  web-1  configured     -
 web      02:42:0a:00:09:42  web-1  learned     257s
 and 3 more; raise --limit to show them
 ";
-    assert_eq!(shown(Topic::Fdb, json!({ "fdb": fdb, "omitted": 3 })), expected);
+    assert_eq!(render(Topic::Fdb, json!({ "fdb": fdb, "omitted": 3 })), expected);
 }
 
 #[test]
@@ -102,7 +102,7 @@ NETWORK  GROUP      PORT   EXPIRES  REASON
 web      all        web-1        -  not yet known
 web      239.1.2.3  web-1     257s  member
 ";
-    assert_eq!(shown(Topic::Groups, json!({ "groups": groups, "omitted": 0 })), expected);
+    assert_eq!(render(Topic::Groups, json!({ "groups": groups, "omitted": 0 })), expected);
 }
 
 #[test]
@@ -115,8 +115,8 @@ fn peers_and_security_associations_are_shown_in_columns() {
 PEER    ADDRESS     NETWORKS  ENDPOINTS   MTU  PATH MTU  PATH  RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS
 host-b  192.0.2.12  db web           67  1450         -  -              1        98          12      3456      0
 ";
-    assert_eq!(shown(Topic::Peers, json!({ "peers": [peer] })), expected);
-    assert_eq!(shown(Topic::Peers, json!({ "peers": [] })), "no peers\n");
+    assert_eq!(render(Topic::Peers, json!({ "peers": [peer] })), expected);
+    assert_eq!(render(Topic::Peers, json!({ "peers": [] })), "no peers\n");
     let sa = json!({
         "peer": "host-b", "direction": "out", "spi": "0x00001001", "cipher": "aes-128-gcm",
         "udp_encap": true, "packets": 67, "bytes": 89012, "sequence_number": 67,
@@ -125,13 +125,13 @@ host-b  192.0.2.12  db web           67  1450         -  -              1       
 PEER    DIRECTION  SPI         CIPHER       UDP ENCAP  PACKETS  BYTES  SEQUENCE NUMBER
 host-b  out        0x00001001  aes-128-gcm  yes             67  89012               67
 ";
-    assert_eq!(shown(Topic::Sas, json!({ "sas": [sa] })), expected);
-    assert_eq!(shown(Topic::Sas, json!({ "sas": [] })), "no security associations\n");
+    assert_eq!(render(Topic::Sas, json!({ "sas": [sa] })), expected);
+    assert_eq!(render(Topic::Sas, json!({ "sas": [] })), "no security associations\n");
 }
 
 #[test]
 fn keys_are_shown_with_their_age_or_negotiation_error() {
-    let keys = |peers| shown(Topic::Keys, json!({ "fingerprint": "sha256:0f", "peers": peers }));
+    let keys = |peers| render(Topic::Keys, json!({ "fingerprint": "sha256:0f", "peers": peers }));
     let peers = json!([
         { "name": "host-b", "cipher": "aes-128-gcm", "age": 67, "renewal": 41_000, "left": 86_333 },
         { "name": "host-c", "renewal": 30, "failure": "no answer" },
@@ -157,7 +157,7 @@ fn cluster_members_are_shown_with_their_roles() {
         })
     };
     let cluster = |members: &[Value]| {
-        shown(Topic::Cluster, json!({ "host": 2, "members": members, "refused": 0 }))
+        render(Topic::Cluster, json!({ "host": 2, "members": members, "refused": 0 }))
     };
     let mut members =
         [member(1, "manager", "alive"), member(2, "manager", "alive"), member(3, "worker", "dead")];
@@ -177,16 +177,15 @@ fn cluster_members_are_shown_with_their_roles() {
 
 #[test]
 fn services_are_shown_with_their_backends() {
-    let active = json!({
+    let active_backend = json!({
         "backend": "10.0.9.65:8080", "address": "10.0.9.65:8080", "weight": 2, "state": "active",
         "health": switch::Health { is_up: true, last: "refused".to_owned() }, "connections": 2,
     });
-    let draining = json!({
+    let draining_backend = json!({
         "backend": "web-2", "weight": 0, "state": "draining", "draining_for": 12, "connections": 0,
     });
     let listener = json!({ "network": "web", "origin": "file", "protocol": "tcp", "backends": [] });
-    let frontend =
-        json!({ "service": "frontend", "address": "10.0.9.2:80", "backends": [active, draining] });
+    let frontend = json!({ "service": "frontend", "address": "10.0.9.2:80", "backends": [active_backend, draining_backend] });
     let services = rows(listener, [frontend, json!({ "service": "names" })]);
     let expected = "\
 NETWORK  SERVICE   ORIGIN  ADDRESS      PROTOCOL  BACKEND         TARGET          WEIGHT  STATE         HEALTH        CONNECTIONS
@@ -194,7 +193,7 @@ web      frontend  file    10.0.9.2:80  tcp       10.0.9.65:8080  10.0.9.65:8080
 web      frontend  file    10.0.9.2:80  tcp       web-2           -                    0  draining 12s  -                       0
 web      names     file    -            tcp       none            -                    -  -             -                       -
 ";
-    assert_eq!(shown(Topic::Services, json!({ "services": services })), expected);
+    assert_eq!(render(Topic::Services, json!({ "services": services })), expected);
 }
 
 #[test]
@@ -215,23 +214,23 @@ top clients:
   3  10.0.9.65 in web
   1  10.0.9.67 in web
 ";
-    assert_eq!(shown(Topic::Connections, body), expected);
+    assert_eq!(render(Topic::Connections, body), expected);
 }
 
 #[test]
 fn duplicate_macs_show_the_owning_port_and_the_conflicting_port() {
     let duplicate = json!({ "network": "web", "seen_at": "host-c", "count": 67, "age": 5 });
-    let damped =
+    let damped_row =
         json!({ "mac": "02:42:0a:00:09:41", "state": "damped", "belongs": "web-1", "held": 25 });
     let rows =
-        rows(duplicate, [damped, json!({ "mac": "02:42:0a:00:09:42", "state": "misplaced" })]);
+        rows(duplicate, [damped_row, json!({ "mac": "02:42:0a:00:09:42", "state": "misplaced" })]);
     let expected = "\
 NETWORK  MAC                HOME PORT  SEEN ON  STATE      COUNT  AGE  HOLD-DOWN
 web      02:42:0a:00:09:41  web-1      host-c   damped        67   5s        25s
 web      02:42:0a:00:09:42  -          host-c   misplaced     67   5s          -
 and 3 events not recorded (too many at once)
 ";
-    assert_eq!(shown(Topic::Duplicates, json!({ "duplicates": rows, "missed": 3 })), expected);
+    assert_eq!(render(Topic::Duplicates, json!({ "duplicates": rows, "missed": 3 })), expected);
 }
 
 #[test]
@@ -254,37 +253,37 @@ and more; raise --limit to show them
 0 failed, 0 refused, 0 over the limit, 0 responses lost, 0 mismatched responses
 5 responses cached, 1 queries in flight, 127.0.0.11 in 2 containers
 ";
-    assert_eq!(shown(Topic::Dns, body), expected);
+    assert_eq!(render(Topic::Dns, body), expected);
 }
 
 #[test]
 fn drop_reasons_with_a_zero_count_are_omitted() {
-    let drop = |reason: &str, count: u64| {
+    let drop_row = |reason: &str, count: u64| {
         let ports = json!([{ "port": "web-1", "count": count }]);
         json!({ "reason": reason, "count": count, "ports": ports, "sentence": "It was." })
     };
-    let drops = |drops: &[Value]| shown(Topic::Drops, json!({ "drops": drops }));
+    let drops = |drops: &[Value]| render(Topic::Drops, json!({ "drops": drops }));
     let expected = "\
 REASON       COUNT  PORTS       DESCRIPTION
 spoofed_mac     67  web-1 (67)  It was.
 ";
-    assert_eq!(drops(&[drop("spoofed_mac", 67), drop("runt", 0)]), expected);
-    assert_eq!(drops(&[drop("runt", 0)]), "nothing was dropped\n");
+    assert_eq!(drops(&[drop_row("spoofed_mac", 67), drop_row("runt", 0)]), expected);
+    assert_eq!(drops(&[drop_row("runt", 0)]), "nothing was dropped\n");
 }
 
 #[test]
 fn workers_are_shown_in_columns() {
-    let idle = json!({
+    let idle_worker = json!({
         "worker": 1, "batches": 67, "packets": 257, "packets_per_batch": ratio(0, 0), "sleeps": 9,
         "asleep_share": ratio(999, 1000), "tracing": false, "capturing": false,
     });
-    let pinned =
+    let pinned_worker =
         json!({ "worker": 0, "core": 3, "packets_per_batch": ratio(257, 67), "capturing": true });
     let expected = "\
 WORKER  CORE  BATCHES  PACKETS  PER BATCH  SLEEPS  ASLEEP  WATCHED BY
      0     3       67      257        3.8       9   99.9%  capture
      1   any       67      257        0.0       9   99.9%  -
 ";
-    let workers = rows(idle, [pinned, json!({})]);
-    assert_eq!(shown(Topic::Workers, json!({ "workers": workers })), expected);
+    let workers = rows(idle_worker, [pinned_worker, json!({})]);
+    assert_eq!(render(Topic::Workers, json!({ "workers": workers })), expected);
 }

@@ -54,8 +54,8 @@ impl View {
         let workers = switch.plane.workers().iter().zip(switch.cores());
         let workers = workers.map(|(handle, &core)| {
             let (tracing, capturing) = handle.ask(|worker| {
-                let watch = worker.engine().pipeline().state().watch.as_deref();
-                watch.map_or((false, false), |w| (w.teller.is_some(), w.recorder.is_some()))
+                let observers = worker.engine().pipeline().state().watch.as_deref();
+                observers.map_or((false, false), |w| (w.teller.is_some(), w.recorder.is_some()))
             })?;
             let counters = handle.counters();
             let (batches, packets) = (counters.batches.read(), counters.packets.read());

@@ -166,10 +166,10 @@ mod tests {
 
     /// A field of the calling thread's `/proc` status.
     fn thread_status_field(key: &str) -> String {
-        field(&fs::read_to_string("/proc/thread-self/status").unwrap(), key)
+        status_field(&fs::read_to_string("/proc/thread-self/status").unwrap(), key)
     }
 
-    fn field(status: &str, key: &str) -> String {
+    fn status_field(status: &str, key: &str) -> String {
         let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         line.trim_start_matches(':').trim().to_owned()
     }
@@ -207,7 +207,7 @@ mod tests {
             run_on_thread(|| {
                 let status_file = File::open("/proc/thread-self/status").unwrap();
                 confine(SandboxProfile::Talk);
-                field(&io::read_to_string(status_file).unwrap(), "CapEff")
+                status_field(&io::read_to_string(status_file).unwrap(), "CapEff")
             })
         });
         assert_eq!(u64::from_str_radix(&caps, 16).unwrap() & !CapabilitySet::IPC_LOCK.bits(), 0);

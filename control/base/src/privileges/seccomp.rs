@@ -177,7 +177,7 @@ const PRCTL_OPERATIONS: &[i32] = &[
 
 /// Calls that libraries attempt but can do without, such as for a panic's backtrace. They fail with
 /// `EACCES`.
-const FAILING_CALLS: &[c_long] = &[
+const EACCES_CALLS: &[c_long] = &[
     libc::SYS_openat,
     libc::SYS_newfstatat,
     libc::SYS_statx,
@@ -204,8 +204,8 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     let mut rules = allow_all(&[BASIC_CALLS, IO_CALLS]);
     // The third argument of `mmap` and `mprotect` holds the protection flags.
     let exec_flag = SeccompCmpOp::MaskedEq(libc::PROT_EXEC.unsigned_abs().into());
-    let not_executable = vec![argument_rule(2, exec_flag, 0)?];
-    rules.extend([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, not_executable.clone())));
+    let no_exec_rules = vec![argument_rule(2, exec_flag, 0)?];
+    rules.extend([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, no_exec_rules.clone())));
     rules.insert(libc::SYS_prctl, rules_for_values(0, PRCTL_OPERATIONS)?);
     if profile != SandboxProfile::Packets {
         rules.extend(allow_all(&[SOCKET_CALLS]));
@@ -214,9 +214,9 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     if profile == SandboxProfile::Record {
         rules.extend(allow_all(&[FILE_AND_THREAD_CALLS]));
     } else {
-        rules.extend(allow_all(&[FAILING_CALLS]));
+        rules.extend(allow_all(&[EACCES_CALLS]));
         // The kernel evaluates both of the installed filters, and applies the stricter action.
-        install(allow_all(&[FAILING_CALLS]), Errno(libc::EACCES.unsigned_abs()), Allow)?;
+        install(allow_all(&[EACCES_CALLS]), Errno(libc::EACCES.unsigned_abs()), Allow)?;
     }
     install(rules, Allow, Trap)
 }
@@ -228,9 +228,9 @@ fn allow_all(groups: &[&[c_long]]) -> Rules {
 
 /// Rules that match if the argument has one of `values`.
 fn rules_for_values(argument: u8, values: &[i32]) -> io::Result<Vec<SeccompRule>> {
-    let equals =
+    let equality_rule =
         |value: &i32| argument_rule(argument, SeccompCmpOp::Eq, value.unsigned_abs().into());
-    values.iter().map(equals).collect()
+    values.iter().map(equality_rule).collect()
 }
 
 /// A rule that compares the lower 32 bits of an argument.

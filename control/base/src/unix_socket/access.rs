@@ -51,7 +51,7 @@ struct Accounts {
 impl AllowedClients {
     /// Resolves heddle's groups and the users in `viewers` on this host. Unknown names are skipped.
     pub fn of_host(viewers: &[String]) -> Self {
-        Accounts::of_host().allowed_clients(viewers)
+        Accounts::load().allowed_clients(viewers)
     }
 }
 
@@ -65,7 +65,7 @@ pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
     if uid == rustix::process::geteuid().as_raw() {
         return Role::Admin;
     }
-    let role = Accounts::of_host().role(uid, gid, viewers);
+    let role = Accounts::load().role(uid, gid, viewers);
     if role == Role::Stranger {
         tracing::warn!(uid, gid, "API access denied to unauthorized user");
     }
@@ -73,7 +73,7 @@ pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
 }
 
 impl Accounts {
-    fn of_host() -> Self {
+    fn load() -> Self {
         let read = |file| fs::read_to_string(file).unwrap_or_default();
         Self { users: read("/etc/passwd"), groups: read("/etc/group") }
     }

@@ -65,9 +65,9 @@ impl Socket {
         remove_stale_socket(path)?;
         let listener = UnixListener::bind(path).map_err(io_error("listen on", path))?;
         let socket = Self { listener, path: path.to_owned() };
-        let admins = clients.and_then(|clients| clients.admins);
-        if admins.is_some() {
-            let result = std::os::unix::fs::chown(path, None, admins);
+        let admin_gid = clients.and_then(|clients| clients.admins);
+        if admin_gid.is_some() {
+            let result = std::os::unix::fs::chown(path, None, admin_gid);
             result.map_err(io_error("change the group of", path))?;
         }
         let result = fs::set_permissions(path, Permissions::from_mode(SOCKET_MODE));

@@ -4,7 +4,7 @@
 //! The managers decide membership; this only determines which members are alive. It does no I/O and
 //! reads no clock: the gossip thread feeds it [messages](Detector::receive) and
 //! [time](Detector::handle_timeout), and collects [messages](Detector::take_outgoing) and
-//! [changes](Detector::changes).
+//! [changes](Detector::take_changes).
 //!
 //! Every [`PROBE_INTERVAL`], a host probes another, and does so indirectly if there is no prompt reply. A
 //! host that replies to no probe is announced as suspect, and declared dead unless it refutes that
@@ -215,7 +215,7 @@ impl Detector {
             });
         }
         (self.next_hello, self.is_stable) = (self.runtime.now, false);
-        self.finish_step();
+        self.flush_changes();
     }
 
     /// Lets this host probe less often while all hosts are alive. Failures are detected as soon as before,
@@ -263,7 +263,7 @@ impl Detector {
                 self.reply_with_hello(header.from, header.to);
             }
         }
-        self.finish_step();
+        self.flush_changes();
         Ok(())
     }
 
@@ -281,13 +281,13 @@ impl Detector {
                 Timer::ProbeRandomMember(_) if may_defer_probe => Some(at + MAX_PROBE_DEFERRAL),
                 _ => Some(at),
             });
-        let due = match if may_defer_probe { deadlines.min() } else { deadlines.next() } {
+        let next_due = match if may_defer_probe { deadlines.min() } else { deadlines.next() } {
             Some(deadline) if self.is_stable => deadline,
             Some(deadline) => self.next_hello.min(deadline),
             None => self.next_hello,
         };
         // A timer that was deliberately deferred does not count as a stall.
-        self.stall_time + due.max(self.runtime.now)
+        self.stall_time + next_due.max(self.runtime.now)
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
@@ -300,8 +300,8 @@ impl Detector {
             // Errors are ignored: they only mean that the timer fired late, or belongs to a removed host.
             let _ = self.foca.handle_timer(timer, &mut self.runtime);
         }
-        self.check_paths();
-        self.finish_step();
+        self.send_path_probes();
+        self.flush_changes();
         if self.next_hello <= self.runtime.now {
             self.next_hello = self.runtime.now + HELLO_INTERVAL;
             if !self.is_stable {
@@ -329,7 +329,7 @@ impl Detector {
         messages
     }
 
-    pub(crate) fn changes(&mut self) -> Vec<LivenessChange> {
+    pub(crate) fn take_changes(&mut self) -> Vec<LivenessChange> {
         mem::take(&mut self.changes)
     }
 
@@ -371,7 +371,7 @@ impl Detector {
         }
     }
 
-    fn check_paths(&mut self) {
+    fn send_path_probes(&mut self) {
         let Self { foca, hosts, runtime, .. } = self;
         while let Some(id) = runtime.path_checks.next_probe(runtime.now) {
             let Some(host) = hosts.get(&id).filter(|host| host.liveness != Liveness::Dead) else {
@@ -386,7 +386,7 @@ impl Detector {
     }
 
     /// Finishes the handling of a message or timer, and records the resulting changes of liveness.
-    fn finish_step(&mut self) {
+    fn flush_changes(&mut self) {
         // Only this call makes `foca` start or stop probing when members appear or disappear.
         let _ = self.foca.apply_many(iter::empty(), false, &mut self.runtime);
         self.is_stable &= !self.runtime.has_changes && self.foca.updates_backlog() == 0;
@@ -438,8 +438,8 @@ impl Detector {
         let unresponsive_count = self.hosts.values().filter(is_unresponsive).count();
         let last = self.last_hello_to;
         let (before, after) = (self.hosts.range(..=last), self.hosts.range(last..));
-        let queue = after.skip_while(|(host, _)| **host == last).chain(before);
-        let unresponsive_hosts = queue.map(|(_, host)| host).filter(is_unresponsive);
+        let rotated_hosts = after.skip_while(|(host, _)| **host == last).chain(before);
+        let unresponsive_hosts = rotated_hosts.map(|(_, host)| host).filter(is_unresponsive);
         for host in unresponsive_hosts.take(unresponsive_count.div_ceil(HELLO_ROUNDS)) {
             self.runtime.send_hello(local_id, host.id);
             self.last_hello_to = host.id.host();

@@ -23,7 +23,7 @@ struct World {
     hosts: BTreeMap<HostId, SimulatedHost>,
     events: BTreeMap<(Duration, u64), Event>,
     /// A counter that breaks ties between events scheduled for the same time.
-    serial: u64,
+    event_sequence: u64,
     /// The message loss, per thousand.
     loss_per_mille: u32,
     partitioned: BTreeSet<HostId>,
@@ -63,8 +63,8 @@ impl World {
             let peers = ids.iter().filter(|&&other| other != id);
             let peers = peers.map(|&other| Member::alive(GossipId::new(other, FIRST_BOOT_EPOCH)));
             detector.foca.apply_many(peers, false, &mut detector.runtime).unwrap();
-            detector.finish_step();
-            detector.changes();
+            detector.flush_changes();
+            detector.take_changes();
             world.add_host(id, detector);
         }
         world
@@ -80,7 +80,7 @@ impl World {
     fn add_host(&mut self, id: HostId, detector: Detector) {
         let (stalled_until, socket_queue) = Default::default();
         self.hosts.insert(id, SimulatedHost { detector, stalled_until, socket_queue });
-        self.flush(id);
+        self.flush_host(id);
     }
 
     /// Stalls a host. `Duration::MAX` stops it permanently.
@@ -93,8 +93,8 @@ impl World {
     }
 
     fn schedule(&mut self, time: Duration, event: Event) {
-        self.serial += 1;
-        self.events.insert((time, self.serial), event);
+        self.event_sequence += 1;
+        self.events.insert((time, self.event_sequence), event);
     }
 
     fn advance(&mut self, duration: Duration) {
@@ -125,14 +125,14 @@ impl World {
             let _ = host.detector.receive(&message, now);
         }
         host.detector.handle_timeout(now);
-        self.flush(id);
+        self.flush_host(id);
     }
 
     /// Delivers a host's messages, records its changes and schedules its timer.
-    fn flush(&mut self, id: HostId) {
+    fn flush_host(&mut self, id: HostId) {
         let detector = &mut self.hosts.get_mut(&id).unwrap().detector;
         let (outgoing, changes, due) =
-            (detector.take_outgoing(), detector.changes(), detector.next_deadline());
+            (detector.take_outgoing(), detector.take_changes(), detector.next_deadline());
         self.changes_seen.extend(changes.into_iter().map(|change| (self.now, id, change)));
         self.schedule(due.max(self.now), Event::Wake(id));
         for (to, message) in outgoing {
@@ -165,7 +165,7 @@ impl World {
         !self.changes_seen.iter().any(|(_, _, change)| is_false_death(change))
     }
 
-    fn count(&self, liveness: Liveness) -> usize {
+    fn count_changes(&self, liveness: Liveness) -> usize {
         self.changes_seen.iter().filter(|(_, _, change)| change.liveness == liveness).count()
     }
 }
@@ -254,7 +254,7 @@ fn host_that_stalls_for_two_seconds_is_not_declared_dead() {
             world.stall_host(HostId(1), 2 * SECOND);
             world.advance(8 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
-            suspicion_count += usize::from(world.count(Liveness::Suspect) > 0);
+            suspicion_count += usize::from(world.count_changes(Liveness::Suspect) > 0);
         }
     }
     println!(
@@ -335,7 +335,7 @@ fn no_host_is_declared_dead_at_twenty_percent_packet_loss() {
             let mut world = World::new(run, hosts, 200);
             world.advance(60 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
-            suspected += world.count(Liveness::Suspect);
+            suspected += world.count_changes(Liveness::Suspect);
         }
         println!(
             "figure: {hosts} hosts, every fifth message lost, {minutes} minutes: {suspected} suspicions, none declared dead"

@@ -57,7 +57,7 @@ fn replayed_messages_do_not_revive_a_dead_host() {
         local.handle_timeout(now);
         assert!(now < 65 * SECOND);
     }
-    local.changes();
+    local.take_changes();
     // The captured messages are replayed to the original detector, and to one that has just restarted.
     for mut detector in [local, detector(LOCAL, BOOT_EPOCH + 1)] {
         for message in captured_messages.iter().cycle().take(3 * captured_messages.len()) {
@@ -66,7 +66,7 @@ fn replayed_messages_do_not_revive_a_dead_host() {
             detector.handle_timeout(now);
             assert_eq!(detector.alive_count(), 0);
         }
-        assert!(detector.changes().iter().all(|change| change.liveness != Liveness::Alive));
+        assert!(detector.take_changes().iter().all(|change| change.liveness != Liveness::Alive));
     }
 }
 
@@ -74,25 +74,25 @@ fn replayed_messages_do_not_revive_a_dead_host() {
 fn local_stall_does_not_count_against_the_suspicion_timeout() {
     let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
     exchange(&mut local, &mut peer, Duration::ZERO..SECOND);
-    local.changes();
-    while local.changes().is_empty() {
+    local.take_changes();
+    while local.take_changes().is_empty() {
         local.handle_timeout(local.next_deadline());
         assert!(local.next_deadline() < 2 * SECOND);
     }
     // Both hosts were suspended, as VMs on one hypervisor may be.
     exchange(&mut local, &mut peer, 60 * SECOND..61 * SECOND);
     let alive = LivenessChange { host: PEER, liveness: Liveness::Alive, has_returned: false };
-    assert_eq!(local.changes(), [alive]);
+    assert_eq!(local.take_changes(), [alive]);
 }
 
 #[test]
 fn host_that_never_answered_stays_suspect_until_it_is_removed() {
     let mut local = detector(LOCAL, BOOT_EPOCH);
     let suspect = LivenessChange { host: PEER, liveness: Liveness::Suspect, has_returned: false };
-    assert_eq!(local.changes(), [suspect]);
+    assert_eq!(local.take_changes(), [suspect]);
     while local.next_deadline() < 60 * SECOND {
         local.handle_timeout(local.next_deadline());
-        assert_eq!(local.changes(), []);
+        assert_eq!(local.take_changes(), []);
     }
     local.set_members(&BTreeSet::from([LOCAL]), local.next_deadline());
     local.take_outgoing();

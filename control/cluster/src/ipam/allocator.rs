@@ -377,17 +377,17 @@ impl Pool {
     fn first_free_subnet(&self, taken: &[Range]) -> Option<IpNet> {
         let (mut first, last) = prefix_range(&self.base);
         let host_bits = u32::from(self.base.max_prefix_len().checked_sub(self.length)?);
-        let span = 1_u128.checked_shl(host_bits)? - 1;
+        let last_offset = 1_u128.checked_shl(host_bits)? - 1;
         for (start, end) in taken {
-            if *start > first + span {
+            if *start > first + last_offset {
                 break;
             }
             if *end >= first {
-                first = (end | span).checked_add(1)?;
+                first = (end | last_offset).checked_add(1)?;
             }
         }
-        let prefix = IpNet::new(address(first), self.length).ok()?;
-        (first.checked_add(span)? <= last).then_some(prefix)
+        let prefix = IpNet::new(to_address(first), self.length).ok()?;
+        (first.checked_add(last_offset)? <= last).then_some(prefix)
     }
 }
 
@@ -423,7 +423,7 @@ impl Subnet {
         let Some(block) = block else {
             return Err(AllocError::NoAddress {
                 network,
-                subnet: format!("{} to {}", address(self.range.0), address(self.range.1)),
+                subnet: format!("{} to {}", to_address(self.range.0), to_address(self.range.1)),
                 taken: self.blocks.taken(self.range),
                 all: span.saturating_add(1),
             });
@@ -442,7 +442,7 @@ fn ip_version(v6: bool) -> &'static str {
 }
 
 fn address_grant(network: String, (first, last): Range) -> Grant {
-    Grant::Addresses { network, first: address(first), last: address(last) }
+    Grant::Addresses { network, first: to_address(first), last: to_address(last) }
 }
 
 fn port_grant(key: u128, PortOwner { service, network, .. }: &PortOwner) -> Grant {
@@ -466,7 +466,7 @@ fn to_number(address: IpAddr) -> u128 {
     }
 }
 
-fn address(number: u128) -> IpAddr {
+fn to_address(number: u128) -> IpAddr {
     Ipv6Addr::from_bits(number).to_canonical()
 }
 

@@ -256,8 +256,8 @@ impl Catalog {
 
     fn check_size_limit(&self, new: &ServiceDefinition) -> Result<(), AllocError> {
         let services = self.services.values().filter(|other| other.name != new.name);
-        let bytes: usize = services.chain([new]).map(encoded_bytes).sum();
-        if bytes <= MAX_TOTAL_BYTES { Ok(()) } else { Err(AllocError::TooMuch) }
+        let total_bytes: usize = services.chain([new]).map(encoded_bytes).sum();
+        if total_bytes <= MAX_TOTAL_BYTES { Ok(()) } else { Err(AllocError::TooMuch) }
     }
 }
 

@@ -68,7 +68,7 @@ impl HeldGrants {
         }
     }
 
-    pub(crate) fn forget(&mut self, op: &AllocRequest) {
+    pub(crate) fn apply_release(&mut self, op: &AllocRequest) {
         match op {
             AllocRequest::Return { network, first } => {
                 self.slices.retain(|block| block.network != *network || block.first != *first);

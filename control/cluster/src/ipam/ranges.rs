@@ -71,9 +71,9 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     /// Releases a block into quarantine. Returns whether `holder` held it.
     pub fn release(&mut self, first: u128, holder: &Holder, until: Duration) -> bool {
         let block = self.blocks.get_mut(&first);
-        let allocated =
+        let held_block =
             block.filter(|block| block.holder == *holder && block.quarantined_until.is_none());
-        let Some(block) = allocated else { return false };
+        let Some(block) = held_block else { return false };
         block.quarantined_until = Some(until);
         self.quarantined.insert((until, first));
         true
@@ -88,8 +88,8 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     /// The quarantined block that contains a number, if `holder` released it.
     pub fn resting(&self, number: u128, holder: &Holder) -> Option<Range> {
         let (first, block) = self.last_overlapping((number, number))?;
-        let is_own = block.holder == *holder && block.quarantined_until.is_some();
-        is_own.then_some((first, block.last))
+        let is_reclaimable = block.holder == *holder && block.quarantined_until.is_some();
+        is_reclaimable.then_some((first, block.last))
     }
 
     /// All allocated blocks, with their holders.
@@ -175,7 +175,7 @@ mod tests {
     }
 
     /// The start of the first aligned run of `size` free numbers.
-    fn free(model: &Model, (first, last): Range, size: u128) -> Option<u128> {
+    fn first_free(model: &Model, (first, last): Range, size: u128) -> Option<u128> {
         (first..=last).find(|start| {
             start % size == 0
                 && start + size - 1 <= last
@@ -198,7 +198,7 @@ mod tests {
                         let within: Range = (a.min(b).into(), a.max(b).into());
                         let (from, size) = (c.into(), 1 << (d % 5));
                         let search_range = (within.0.max(from), within.1);
-                        let first = free(&model, search_range, size).or_else(|| free(&model, within, size));
+                        let first = first_free(&model, search_range, size).or_else(|| first_free(&model, within, size));
                         let block = allocator.take(within, from, size, holder, now);
                         prop_assert_eq!(block.map(|range| range.0), first);
                         let numbers = block.into_iter().flat_map(|(first, last)| first..=last);
@@ -220,9 +220,9 @@ mod tests {
                     }
                     2 => {
                         let first = u128::from(a);
-                        let is_own = model.get(&first) == Some(&(first, holder, None));
-                        prop_assert_eq!(allocator.release(first, &holder, now + QUARANTINE), is_own);
-                        let entries = model.values_mut().filter(|entry| is_own && entry.0 == first);
+                        let is_held = model.get(&first) == Some(&(first, holder, None));
+                        prop_assert_eq!(allocator.release(first, &holder, now + QUARANTINE), is_held);
+                        let entries = model.values_mut().filter(|entry| is_held && entry.0 == first);
                         entries.for_each(|entry| entry.2 = Some(now + QUARANTINE));
                     }
                     _ => now += Duration::from_secs((a % 4).into()),

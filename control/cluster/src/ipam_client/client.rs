@@ -30,7 +30,7 @@ use crate::state::{Reply, Request};
 
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-const NO_QUORUM: &str = "the cluster has no quorum: too few of its managers are reachable";
+const NO_QUORUM_MESSAGE: &str = "the cluster has no quorum: too few of its managers are reachable";
 
 /// Why an allocation request did not result in a grant.
 #[derive(Debug, Error)]
@@ -75,7 +75,7 @@ impl Queue {
         }
     }
 
-    fn take(&mut self) -> Option<Operation> {
+    fn try_next(&mut self) -> Option<Operation> {
         let oldest = self.backlog.pop_front().map(|(_, operation)| operation);
         oldest.or_else(|| self.ops.try_recv().ok())
     }
@@ -122,21 +122,21 @@ impl<T: AllocTransport> AllocClient<T> {
     /// Sends a host's operations and its network membership to the managers, until all senders are dropped.
     pub(crate) async fn run(mut self, host: HostId) {
         let mut sequencer = RequestSequencer::new(host, Random.next_u64());
-        let mut operation = (AllocRequest::Review, discard_result());
+        let mut operation = (AllocRequest::Review, unread_sender());
         let mut reported_networks = None;
         loop {
             // A `Review` request lists this host's grants. It is not batched, because its result would restore a block that the same batch
             // releases.
             let must_be_sent_alone = operation.0 == AllocRequest::Review;
             self.enqueue(&mut sequencer, operation);
-            while !must_be_sent_alone && let Some(operation) = self.queue.take() {
+            while !must_be_sent_alone && let Some(operation) = self.queue.try_next() {
                 self.enqueue(&mut sequencer, operation);
             }
             self.send_pending(&mut sequencer).await;
             let next_grant_resync = self.next_grant_resync;
             operation = tokio::select! {
                 () = sleep_until(next_grant_resync.unwrap_or_else(Instant::now)), if next_grant_resync.is_some() => {
-                    (AllocRequest::Review, discard_result())
+                    (AllocRequest::Review, unread_sender())
                 }
                 queued = self.queue.next() => match queued {
                     Some(queued) => queued,
@@ -144,7 +144,7 @@ impl<T: AllocTransport> AllocClient<T> {
                 },
                 networks = self.local_records.changed_networks(reported_networks.as_ref()) => {
                     reported_networks = Some(networks.clone());
-                    (AllocRequest::Attend { networks }, discard_result())
+                    (AllocRequest::Attend { networks }, unread_sender())
                 }
             };
         }
@@ -155,9 +155,9 @@ impl<T: AllocTransport> AllocClient<T> {
         if !op.is_bounded() {
             return send_result(reply_to, Err(AllocError::TooMuch.into()));
         }
-        match self.grants.change(|held| held.forget(&op)) {
+        match self.grants.update(|held| held.apply_release(&op)) {
             Ok(()) => sequencer.ask(reply_to, op),
-            Err(error) => send_result(reply_to, Err(store_failed(&error))),
+            Err(error) => send_result(reply_to, Err(store_error(&error))),
         }
     }
 
@@ -187,7 +187,7 @@ impl<T: AllocTransport> AllocClient<T> {
                     last_error = format!(": {failure}");
                     let reason = format!("{last_error}; {MAY_STILL_APPLY}");
                     for sender in sequencer.waiting() {
-                        send_result(replace(sender, discard_result()), Err(no_quorum(&reason)));
+                        send_result(replace(sender, unread_sender()), Err(no_quorum(&reason)));
                     }
                     sleep(FAILOVER_DELAY).await;
                 }
@@ -196,9 +196,9 @@ impl<T: AllocTransport> AllocClient<T> {
     }
 
     fn store_grant(&mut self, grant: Grant) -> Result<Grant, GrantError> {
-        if let Err(error) = self.grants.change(|held| held.put(&grant)) {
+        if let Err(error) = self.grants.update(|held| held.put(&grant)) {
             self.next_grant_resync = Some(Instant::now() + STORE_RETRY_INTERVAL);
-            return Err(store_failed(&error));
+            return Err(store_error(&error));
         }
         if matches!(grant, Grant::All(_)) {
             self.next_grant_resync = None;
@@ -213,15 +213,15 @@ fn must_be_delivered(op: &AllocRequest) -> bool {
     matches!(op, Review | Attend { .. } | Return { .. } | Unpublish { .. })
 }
 
-fn discard_result() -> GrantSender {
+fn unread_sender() -> GrantSender {
     oneshot::channel().0
 }
 
 fn no_quorum(reason: &str) -> GrantError {
-    GrantError::Unanswered(format!("{NO_QUORUM}{reason}"))
+    GrantError::Unanswered(format!("{NO_QUORUM_MESSAGE}{reason}"))
 }
 
-fn store_failed(error: &io::Error) -> GrantError {
+fn store_error(error: &io::Error) -> GrantError {
     tracing::error!(%error, "cannot store this host's cluster allocations");
     GrantError::Unanswered(format!("{FILE_NAME}: {error}"))
 }
@@ -254,7 +254,7 @@ mod tests {
         };
         let blocks = vec![block(["10.0.9.8", "10.0.9.15"]), block(["fd00:9::7"; 2])];
         let held = HeldGrants { slices: blocks.clone(), ports: Vec::new() };
-        grants.change(|stored| stored.clone_from(&held)).unwrap();
+        grants.update(|stored| stored.clone_from(&held)).unwrap();
         let reopened = GrantStore::open(directory.path().to_owned()).unwrap();
         assert_eq!(*reopened.watch().borrow(), held);
         assert!(blocks[0].contains("10.0.9.15".parse().unwrap()));
@@ -269,11 +269,11 @@ mod tests {
     impl AllocTransport for UnreachableManagers {
         async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
             let managers = watch::Sender::new(vec!["192.0.2.1:7946".parse().unwrap()]);
-            let op = async |address| match Instant::now() < self.0 {
+            let attempt = async |address| match Instant::now() < self.0 {
                 true => Err(RpcError::Silent(address)),
                 false => Ok(apply(&mut self.1.borrow_mut(), RaftOperation::Serve(request.clone()))),
             };
-            Ok(try_each_manager(&managers, op).await?.0)
+            Ok(try_each_manager(&managers, attempt).await?.0)
         }
     }
 

@@ -13,26 +13,26 @@ pub(super) const FILE_NAME: &str = "granted.json";
 /// This host's grants, stored on disk and shared with the control thread.
 pub(crate) struct GrantStore {
     directory: Box<dyn Directory + Send>,
-    held: watch::Sender<HeldGrants>,
+    held_grants: watch::Sender<HeldGrants>,
 }
 
 impl GrantStore {
     pub(crate) fn open(directory: impl Directory + Send + 'static) -> io::Result<Self> {
         let held = read_json(&directory, FILE_NAME)?.unwrap_or_default();
-        Ok(Self { directory: Box::new(directory), held: watch::Sender::new(held) })
+        Ok(Self { directory: Box::new(directory), held_grants: watch::Sender::new(held) })
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<HeldGrants> {
-        self.held.subscribe()
+        self.held_grants.subscribe()
     }
 
     /// Modifies the grants and writes them to disk. If the write fails, the grants stay unchanged.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut HeldGrants)) -> io::Result<()> {
-        let mut held = self.held.borrow().clone();
+    pub(crate) fn update(&self, change: impl FnOnce(&mut HeldGrants)) -> io::Result<()> {
+        let mut held = self.held_grants.borrow().clone();
         change(&mut held);
-        if held != *self.held.borrow() {
+        if held != *self.held_grants.borrow() {
             write_private(&*self.directory, FILE_NAME, &serde_json::to_string(&held)?)?;
-            self.held.send_replace(held);
+            self.held_grants.send_replace(held);
         }
         Ok(())
     }

@@ -30,7 +30,7 @@ pub struct PendingReleases {
 /// A guard held while a caller waits for an address block from the managers, so that the block is not released as unused.
 #[derive(Debug)]
 pub struct PendingGrant {
-    since: Instant,
+    requested_at: Instant,
     _registration: Rc<()>,
 }
 
@@ -44,7 +44,7 @@ impl PendingReleases {
 
     /// Registers a caller that is about to request a grant. No unused block is released while the returned guard exists.
     pub fn wait(&self, now: Instant) -> PendingGrant {
-        PendingGrant { since: now, _registration: Rc::clone(&self.grant_waiters) }
+        PendingGrant { requested_at: now, _registration: Rc::clone(&self.grant_waiters) }
     }
 
     /// Whether any caller still waits for a grant. An unused block may then be meant for that caller, and must not be released.
@@ -54,7 +54,7 @@ impl PendingReleases {
 
     /// Notes that `block` was granted again, and forgets any release of it that was started before `grant` was requested.
     pub fn take(&mut self, block: &AddressBlock, grant: &PendingGrant) {
-        self.blocks.retain(|(released, since)| released != block || *since >= grant.since);
+        self.blocks.retain(|(released, since)| released != block || *since >= grant.requested_at);
     }
 
     /// The held blocks that are available for assignment, by network.
@@ -122,9 +122,9 @@ pub fn rebalance(
     now: Duration,
 ) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
     let leases: Vec<_> = ipam.leases_of(name).collect();
-    let active = leases.iter().filter(|(_, lease)| lease.rests_until.is_none());
+    let active_leases = leases.iter().filter(|(_, lease)| lease.rests_until.is_none());
     let unclaimed =
-        active.filter(|(address, _)| !blocks.iter().any(|block| block.contains(*address)));
+        active_leases.filter(|(address, _)| !blocks.iter().any(|block| block.contains(*address)));
     let unclaimed: Vec<IpAddr> = unclaimed.map(|(address, _)| *address).collect();
     let (mut requests, mut idle_blocks) = (Vec::new(), Vec::new());
     for family in [Family::V4, Family::V6] {
@@ -140,11 +140,11 @@ pub fn rebalance(
             |block: &AddressBlock| !leases.iter().any(|(address, _)| block.contains(*address));
         idle_blocks.extend(singles.into_iter().filter(|block| is_free(block)).cloned());
         for block in ranges.into_iter().filter(|block| is_free(block)) {
-            let size = ipam.left_in(name, (block.first, block.last), now);
+            let free_in_block = ipam.left_in(name, (block.first, block.last), now);
             // A block is released only if as many free addresses remain, so that the host does not alternate between
             // releasing and leasing.
-            if free_count >= 2 * size && free_count - size >= MIN_FREE_ADDRESSES {
-                free_count -= size;
+            if free_count >= 2 * free_in_block && free_count - free_in_block >= MIN_FREE_ADDRESSES {
+                free_count -= free_in_block;
                 idle_blocks.push(block.clone());
             }
         }

@@ -84,15 +84,15 @@ mod tests {
     fn each_operation_is_applied_once_despite_retries() {
         let (mut sequencer, mut state) = (RequestSequencer::new(HostId(1), 67), State::default());
         (0..67).for_each(|number| sequencer.ask(number, publish(None, "web", "")));
-        let mut answered = Vec::new();
+        let mut results = Vec::new();
         while let Some(request) = sequencer.request() {
             assert_eq!(sequencer.request().as_ref(), Some(&request));
             let reply = apply(&mut state, Serve(request.clone()));
             assert_eq!(apply(&mut state, Serve(request)), reply);
-            answered.extend(sequencer.reply(reply.clone()).into_iter().map(|(number, _)| number));
+            results.extend(sequencer.reply(reply.clone()).into_iter().map(|(number, _)| number));
             assert!(sequencer.reply(reply).is_empty());
         }
-        assert!(answered.into_iter().eq(0..67));
+        assert!(results.into_iter().eq(0..67));
         assert_eq!(state.allocations.held_by(HostId(1)).len(), 67);
     }
 
@@ -114,12 +114,12 @@ mod tests {
         for start in 1..=3 {
             let mut sequencer = RequestSequencer::new(HostId(1), start);
             sequencer.ask((), publish(None, "web", ""));
-            let mut replies = 0;
+            let mut reply_count = 0;
             while let Some(request) = sequencer.request() {
                 sequencer.reply(apply(&mut state, Serve(request)));
-                replies += 1;
+                reply_count += 1;
             }
-            assert_eq!(replies, if start == 1 { 1 } else { 2 });
+            assert_eq!(reply_count, if start == 1 { 1 } else { 2 });
             assert_eq!(state.allocations.held_by(HostId(1)).len() as u64, start);
         }
     }

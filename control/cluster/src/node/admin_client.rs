@@ -53,7 +53,7 @@ impl AdminClient {
                 return Err(Error::Member);
             }
         };
-        self.change(change).await
+        self.submit_change(change).await
     }
 
     pub(crate) async fn backup(self) -> Result<Backup, MaintenanceError> {
@@ -78,8 +78,8 @@ impl AdminClient {
     async fn token(&self, role: Role, rotate: bool) -> Result<AdminReply, Error> {
         let authority = fingerprint(&der(&self.credentials.admission.authority)?);
         let secret = if rotate {
-            let secret = secret();
-            self.change(Change::Rotate { role, secret: secret.clone() }).await?;
+            let secret = random_secret();
+            self.submit_change(Change::Rotate { role, secret: secret.clone() }).await?;
             Some(secret)
         } else {
             self.managers.call(SECRET_PATH, &role).await?
@@ -88,7 +88,7 @@ impl AdminClient {
         Ok(AdminReply::Token(Token { authority, secret }))
     }
 
-    pub(crate) async fn change(&self, change: Change) -> Result<AdminReply, Error> {
+    pub(crate) async fn submit_change(&self, change: Change) -> Result<AdminReply, Error> {
         self.managers.call_mutating::<HostId>(CHANGE_PATH, &change).await?;
         Ok(AdminReply::Done)
     }
@@ -101,10 +101,10 @@ impl AdminClient {
 }
 
 pub(crate) fn new_join_secrets() -> BTreeMap<Role, SecretString> {
-    [Role::Worker, Role::Manager].map(|role| (role, secret())).into()
+    [Role::Worker, Role::Manager].map(|role| (role, random_secret())).into()
 }
 
 /// Generates a join secret: 128 random bits in hex.
-fn secret() -> SecretString {
+fn random_secret() -> SecretString {
     SecretString::random::<16>()
 }

@@ -85,7 +85,7 @@ impl NodeCredentials {
     pub(crate) fn member_rpc(&self, identity: &Identity) -> Result<MemberRpc, Error> {
         let tls = TlsEndpoint::new(certified_key(&self.admission, identity)?, PROTOCOL);
         let trust = ClusterTrust::from(der(&self.admission.authority)?);
-        trust.note_epoch(self.epoch);
+        trust.raise_epoch(self.epoch);
         trust.set_members(self.view.identities());
         Ok(MemberRpc { tls, trust, timeout: STATUS_TIMEOUT })
     }

@@ -14,10 +14,10 @@ use super::status::MemberRpc;
 use crate::HostId;
 
 /// How long to wait for a clone to answer at this host's registered address. It delays the start of a host whose address has changed.
-const TIMEOUT: Duration = Duration::from_millis(1_500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The shorter timeout for a host behind NAT. There the check may delay every restart, and a long delay would make other hosts declare this
 /// one dead.
-const NAT_TIMEOUT: Duration = Duration::from_millis(300);
+const NAT_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Looks for another process with this host's identity.
 #[derive(Clone)]
@@ -35,7 +35,7 @@ impl DuplicateCheck {
         identity: &Identity,
     ) -> Self {
         let (host, boot_epoch) = (credentials.admission.host, credentials.boot_epoch);
-        let member_rpc = MemberRpc { timeout: TIMEOUT, ..member_rpc };
+        let member_rpc = MemberRpc { timeout: PROBE_TIMEOUT, ..member_rpc };
         Self { member_rpc, host, identity: identity.fingerprint(), boot_epoch }
     }
 
@@ -55,10 +55,10 @@ pub(crate) async fn find_original(
     let registered_address = credentials.view.members.get(&credentials.admission.host)?.address;
     let timeout = match TcpListener::bind(credentials.listen).await {
         Ok(_) if credentials.listen == registered_address => return None,
-        Ok(_) => NAT_TIMEOUT,
+        Ok(_) => NAT_PROBE_TIMEOUT,
         // The port belongs to the previous process on this host, which is not a duplicate.
         Err(error) if error.kind() == ErrorKind::AddrInUse => return None,
-        Err(_) => TIMEOUT,
+        Err(_) => PROBE_TIMEOUT,
     };
     let mut check =
         DuplicateCheck::new(credentials.member_rpc(identity).ok()?, credentials, identity);

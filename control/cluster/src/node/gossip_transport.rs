@@ -30,7 +30,7 @@ use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
 /// Datagrams per batch, and the pause after a full batch. A host in a cluster of 1,000 receives a
 /// tenth of this rate.
-const RECEIVE_BATCH: usize = 128;
+const RECEIVE_BATCH_LEN: usize = 128;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
 const MAX_DATAGRAM_BYTES: usize = 1_200;
 const REJECT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -97,16 +97,16 @@ fn run(
             }
         }
         // Received messages are handled before timers: if this thread was delayed, the replies to its probes may already be waiting.
-        let is_flooded = transport.receive();
+        let is_batch_full = transport.receive();
         transport.detector.handle_timeout(transport.started.elapsed());
         transport.send();
-        for change in transport.detector.changes() {
+        for change in transport.detector.take_changes() {
             let _ = events.send(NodeEvent::Liveness(change));
         }
         if let Some(rejected) = transport.rejections_to_report() {
             let _ = events.send(NodeEvent::GossipRejected(rejected));
         }
-        if is_flooded {
+        if is_batch_full {
             sleep(BATCH_PAUSE);
         }
     }
@@ -129,11 +129,11 @@ struct GossipTransport {
 impl GossipTransport {
     fn new(local_host: HostId, socket: UdpSocket) -> io::Result<Self> {
         let is_v4 = socket.local_addr()?.is_ipv4();
-        let other_address =
+        let other_wildcard =
             if is_v4 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
         let boot_epoch = u64::try_from(since_epoch().as_millis()).unwrap_or_default();
         let started = Instant::now();
-        let other_socket = UdpSocket::bind((other_address, 0)).ok();
+        let other_socket = UdpSocket::bind((other_wildcard, 0)).ok();
         Ok(Self {
             started,
             detector: Detector::new(local_host, boot_epoch, Duration::ZERO),
@@ -158,7 +158,7 @@ impl GossipTransport {
     /// Processes a batch of datagrams. Returns whether more may be waiting.
     fn receive(&mut self) -> bool {
         let mut datagram = [0; MAX_DATAGRAM_BYTES];
-        for _ in 0..RECEIVE_BATCH {
+        for _ in 0..RECEIVE_BATCH_LEN {
             let Ok(length) = self.socket.recv(&mut datagram) else { return false };
             let message = self.cipher.open(&mut datagram[..length]);
             let now = self.started.elapsed();

@@ -42,7 +42,7 @@ use crate::pki::token::Token;
 use crate::pki::verifiers::{AcceptAnyClient, TokenVerifier};
 use crate::raft::manager::Manager;
 use crate::raft::view::View;
-use crate::records::relays::{RELAY_THRESHOLD, sources};
+use crate::records::relays::{RELAY_THRESHOLD, sync_sources};
 use crate::records::replica::{ReplicaStore, SYNC_KEEPALIVE};
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::paths::JOIN_PATH;
@@ -106,7 +106,7 @@ pub(crate) struct LocalNode {
     clock_skew_seen_at: Option<Instant>,
     /// The address that a recovered cluster's manager has announced. It is tried first until a view from after the recovery arrives.
     announced_manager: Option<SocketAddr>,
-    problem: Option<String>,
+    reconcile_error: Option<String>,
 }
 
 #[derive(Default)]
@@ -129,7 +129,7 @@ impl LocalNode {
         let member_rpc = credentials.member_rpc(&identity)?;
         let managers = ManagerClient::new(member_rpc.tls_for(None)?, credentials.managers());
         let seeds = watch::Sender::new(credentials.seeds.clone());
-        let session = ManagerSession { managers, seeds, warned_at: Rc::default() };
+        let session = ManagerSession { managers, seeds, last_warning: Rc::default() };
         let signer = renewal::signer(&credentials.admission, &identity)?;
         let (host, trust) = (credentials.admission.host, member_rpc.trust.clone());
         let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.boot_epoch));
@@ -158,7 +158,7 @@ impl LocalNode {
             tasks: Tasks::default(),
             clock_skew_seen_at: None,
             announced_manager: None,
-            problem: None,
+            reconcile_error: None,
         };
         node.start_alloc_client();
         node.apply_view(view)?;
@@ -176,12 +176,12 @@ impl LocalNode {
         let mut node = Self::new(credentials, resources)?;
         node.start_server().await?;
         // Deletes any Raft log left over from a previous cluster or from a failed `init`.
-        Manager::forget(&node.resources.directory);
+        Manager::delete_log(&node.resources.directory);
         let manager = node.start_raft().await?;
         let (address, member) = (info.address, info.into_manager(&node.resources.identity));
         let change = Change::Found { authority, member, secrets: new_join_secrets() };
         manager.initialize(address, change).await?;
-        node.store()?;
+        node.store_credentials()?;
         Ok(node)
     }
 
@@ -202,11 +202,11 @@ impl LocalNode {
         let managers = ManagerClient::new(tls, resolve_seeds(&seeds).await?);
         let (admission, manager) = managers.call_mutating(JOIN_PATH, &request).await?;
         // Deletes any Raft log left over from a failed `init`.
-        Manager::forget(&resources.directory);
+        Manager::delete_log(&resources.directory);
         let credentials =
             NodeCredentials { seeds, ..NodeCredentials::new(admission, listen, manager) };
         let node = Self::new(credentials, resources)?;
-        node.store()?;
+        node.store_credentials()?;
         Ok(node)
     }
 
@@ -224,7 +224,7 @@ impl LocalNode {
         self.announced_manager.take_if(|_| view.revision >= first_index);
         self.credentials.view = view;
         self.is_dirty = true;
-        let hosts = self.other_addresses();
+        let hosts = self.peer_addresses();
         self.liveness.retain(|host, state| *state == Liveness::Alive || hosts.contains_key(host));
         self.tasks.gossip.iter().for_each(|gossip| gossip.ask(self.gossip_config()));
         self.update_managers();
@@ -235,12 +235,12 @@ impl LocalNode {
         let View { members, ring, .. } = &self.credentials.view;
         let workers = members.values().filter(|member| member.role == Role::Worker).count();
         let probes_slowly = self.is_manager() && workers >= MIN_PROBING_WORKERS;
-        GossipConfig { hosts: self.other_addresses(), keyring: ring.clone(), probes_slowly }
+        GossipConfig { hosts: self.peer_addresses(), keyring: ring.clone(), probes_slowly }
     }
 
     /// Updates the managers' addresses, with this host and live managers first.
     fn update_managers(&self) {
-        let (mut managers, peers) = (self.credentials.managers(), self.other_addresses());
+        let (mut managers, peers) = (self.credentials.managers(), self.peer_addresses());
         let alive: Vec<_> =
             self.hosts_with_liveness(Liveness::Alive).filter_map(|h| peers.get(h)).collect();
         managers.sort_by_key(|addr| *addr != self.credentials.listen && !alive.contains(&addr));
@@ -257,7 +257,7 @@ impl LocalNode {
             self.replica.set_dead(host, liveness == Liveness::Dead);
         }
         if has_returned {
-            self.sync_tasks.restart(host);
+            self.sync_tasks.abort_task(host);
         }
         self.update_managers();
         self.update_sync_tasks()
@@ -267,21 +267,21 @@ impl LocalNode {
         self.liveness.iter().filter(move |(_, actual)| **actual == state).map(|(host, _)| host)
     }
 
-    fn other_addresses(&self) -> BTreeMap<HostId, SocketAddr> {
+    fn peer_addresses(&self) -> BTreeMap<HostId, SocketAddr> {
         let NodeCredentials { admission, view, .. } = &self.credentials;
         addresses(&view.members).filter(|(host, _)| *host != admission.host).collect()
     }
 
     /// Starts and stops sync tasks, so that this host gets all records of its networks.
     pub(crate) fn update_sync_tasks(&mut self) -> Result<(), Error> {
-        let peers = self.other_addresses();
+        let peers = self.peer_addresses();
         let present = self.network_peers(&peers);
         let dead = self.hosts_with_liveness(Liveness::Dead).copied().collect();
-        let sources = sources(self.host_id(), &present, &dead, RELAY_THRESHOLD).into_iter();
+        let sources = sync_sources(self.host_id(), &present, &dead, RELAY_THRESHOLD).into_iter();
         let sources = sources.map(|(host, subscriptions)| (host, (peers[&host], subscriptions)));
         self.sync_tasks.set_sources(sources.collect(), |host, address| {
             Ok(RpcClient::new(address, self.member_rpc.tls_for(Some(host))?)
-                .keepalive(SYNC_KEEPALIVE))
+                .with_keepalive(SYNC_KEEPALIVE))
         })
     }
 
@@ -309,13 +309,13 @@ impl LocalNode {
             self.renew_if_due()
         };
         let problem = attempt.await.err().map(|error| error.to_string());
-        if let Some(error) = problem.as_ref().filter(|_| self.problem.is_none()) {
+        if let Some(error) = problem.as_ref().filter(|_| self.reconcile_error.is_none()) {
             tracing::error!(%error, "this host cannot perform its cluster role; retrying");
         }
-        self.problem = problem;
+        self.reconcile_error = problem;
         if self.is_dirty {
             let log = |error: &Error| tracing::error!(%error, "cannot store the cluster state");
-            self.is_dirty = self.store().inspect_err(log).is_err();
+            self.is_dirty = self.store_credentials().inspect_err(log).is_err();
         }
     }
 
@@ -328,7 +328,7 @@ impl LocalNode {
         if self.is_manager() || view.keeping.contains(&host) {
             return Err(Error::Deciding);
         }
-        self.admin_client().change(Change::Dismiss(host)).await.map(drop)
+        self.admin_client().submit_change(Change::Dismiss(host)).await.map(drop)
     }
 
     /// Stops all tasks and frees the port. This host stays a member.
@@ -342,7 +342,7 @@ impl LocalNode {
         Health::query_members(
             self.credentials.clone(),
             self.member_rpc.clone(),
-            self.problem.clone(),
+            self.reconcile_error.clone(),
         )
     }
 
@@ -371,7 +371,7 @@ impl LocalNode {
         });
     }
 
-    fn store(&self) -> Result<(), Error> {
+    fn store_credentials(&self) -> Result<(), Error> {
         let directory = &self.resources.directory;
         self.credentials.store(directory).map_err(|error| Error::System(directory.clone(), error))
     }
@@ -436,8 +436,8 @@ impl LocalNode {
 }
 
 /// Deletes the credentials and the Raft log in a state directory.
-pub(crate) fn forget(directory: &Path) {
-    Manager::forget(directory);
+pub(crate) fn delete_state(directory: &Path) {
+    Manager::delete_log(directory);
     if let Err(error) = NodeCredentials::remove(directory) {
         tracing::error!(%error,
             "cannot delete the cluster credentials; after a restart this host will act as a member \

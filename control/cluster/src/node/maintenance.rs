@@ -12,7 +12,7 @@ use crate::state::State;
 use crate::state::members::MembershipError;
 use crate::state::version::VERSION;
 
-const FORMAT: u32 = 1;
+const BACKUP_FORMAT: u32 = 1;
 
 /// The managers' replicated state as a whole. It contains the CA's key and the join tokens.
 #[derive(Clone, Serialize, Deserialize, schemars::JsonSchema)]
@@ -79,13 +79,13 @@ pub enum MaintenanceError {
 }
 
 impl Backup {
-    pub(crate) fn of(state: &State) -> Result<Self, serde_json::Error> {
+    pub(crate) fn from_state(state: &State) -> Result<Self, serde_json::Error> {
         // The state is embedded as a string, because it contains 128-bit numbers, which most JSON parsers would round.
-        Ok(Self { format: FORMAT, version: VERSION, state: serde_json::to_string(state)? })
+        Ok(Self { format: BACKUP_FORMAT, version: VERSION, state: serde_json::to_string(state)? })
     }
 
-    pub(crate) fn state(&self) -> Result<State, MaintenanceError> {
-        if self.format > FORMAT || self.version > VERSION {
+    pub(crate) fn parse_state(&self) -> Result<State, MaintenanceError> {
+        if self.format > BACKUP_FORMAT || self.version > VERSION {
             return Err(MaintenanceError::Newer);
         }
         serde_json::from_str(&self.state).map_err(|e| MaintenanceError::Damaged(e.to_string()))

@@ -14,31 +14,31 @@ use tokio::time::Instant;
 
 use crate::HostId;
 
-const BUCKETS: usize = 32;
+const BUCKET_COUNT: usize = 32;
 /// The sustained interval between connections in one bucket.
 pub(crate) const EMISSION_INTERVAL: Duration = Duration::from_millis(100);
-pub(crate) const BURST: u32 = 64;
+pub(crate) const MAX_BURST: u32 = 64;
 
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
     /// The theoretical arrival time (TAT) of each bucket, as in the generic cell rate algorithm.
-    arrival_times: [Instant; BUCKETS],
+    arrival_times: [Instant; BUCKET_COUNT],
     /// The last source address of each member, which may differ from its listen address. These addresses are not rate-limited.
-    members: BTreeMap<HostId, IpAddr>,
+    member_addresses: BTreeMap<HostId, IpAddr>,
 }
 
 impl ConnectionLimiter {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { arrival_times: [now; BUCKETS], members: BTreeMap::new() }
+        Self { arrival_times: [now; BUCKET_COUNT], member_addresses: BTreeMap::new() }
     }
 
     pub(crate) fn admit(&mut self, from: IpAddr, now: Instant) -> bool {
-        if self.members.values().any(|address| *address == from) {
+        if self.member_addresses.values().any(|address| *address == from) {
             return true;
         }
         let arrival_time = self.bucket(from);
         let next_arrival = now.max(*arrival_time) + EMISSION_INTERVAL;
-        let is_admitted = next_arrival <= now + BURST * EMISSION_INTERVAL;
+        let is_admitted = next_arrival <= now + MAX_BURST * EMISSION_INTERVAL;
         if is_admitted {
             *arrival_time = next_arrival;
         }
@@ -47,7 +47,7 @@ impl ConnectionLimiter {
 
     /// Exempts an address from the rate limit and refunds its last connection, after that connection has authenticated as a member.
     pub(crate) fn exempt(&mut self, host: HostId, from: IpAddr) {
-        if self.members.insert(host, from) != Some(from) {
+        if self.member_addresses.insert(host, from) != Some(from) {
             let arrival_time = self.bucket(from);
             *arrival_time = arrival_time.checked_sub(EMISSION_INTERVAL).unwrap_or(*arrival_time);
         }
@@ -59,7 +59,7 @@ impl ConnectionLimiter {
             IpAddr::V4(from) => fnv1a(from.octets().into_iter()),
             IpAddr::V6(from) => fnv1a(from.octets().into_iter().take(8)),
         };
-        &mut self.arrival_times[usize::from(hash.to_le_bytes()[0]) % BUCKETS]
+        &mut self.arrival_times[usize::from(hash.to_le_bytes()[0]) % BUCKET_COUNT]
     }
 }
 
@@ -74,8 +74,8 @@ mod tests {
         let mut limiter = ConnectionLimiter::new(now);
         assert!(limiter.admit(member, now));
         limiter.exempt(HostId(1), member);
-        let admitted = (0..1_000).filter(|_| limiter.admit(flooder, now)).count();
-        assert_eq!(admitted, BURST as usize);
+        let admitted_count = (0..1_000).filter(|_| limiter.admit(flooder, now)).count();
+        assert_eq!(admitted_count, MAX_BURST as usize);
         assert!(limiter.admit(member, now) && limiter.admit(flooder, now + EMISSION_INTERVAL));
     }
 }

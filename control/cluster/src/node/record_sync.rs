@@ -75,7 +75,7 @@ impl SyncTasks {
 
     /// Drops a host's task, whose pending request may never be answered. [`Self::set_sources`] starts a
     /// new one.
-    pub(crate) fn restart(&mut self, host: HostId) {
+    pub(crate) fn abort_task(&mut self, host: HostId) {
         self.tasks.remove(&host);
     }
 

@@ -75,9 +75,9 @@ impl StagedRecovery {
     /// Replaces the Raft log with the staged one, and stores the new credentials. Raft must not be running.
     pub(crate) fn commit(self, directory: &Path) -> Result<(NodeCredentials, Recovered), Error> {
         let Self { credentials, unreachable } = self;
-        let renamed = directory.rename(STAGED_FILE_NAME, FILE_NAME);
-        let stored = renamed.and_then(|()| credentials.store(directory));
-        stored.map_err(|error| Error::System(directory.to_owned(), error))?;
+        let rename_result = directory.rename(STAGED_FILE_NAME, FILE_NAME);
+        let store_result = rename_result.and_then(|()| credentials.store(directory));
+        store_result.map_err(|error| Error::System(directory.to_owned(), error))?;
         let unreachable = unreachable.into_values().collect();
         let recovered = Recovered { epoch: credentials.epoch.0, unreachable };
         Ok((credentials, recovered))
@@ -130,11 +130,11 @@ impl MemberSurvey {
         if let Some((leader, _)) = statuses.iter().find(|(_, status)| status.has_quorum) {
             return Err(MaintenanceError::HasQuorum(self.hosts[leader].name.clone()));
         }
-        let newest = statuses.iter().max_by_key(|(_, status)| status.revision);
+        let newest_member = statuses.iter().max_by_key(|(_, status)| status.revision);
         if let Some((&host, status)) =
-            newest.filter(|(_, status)| status.revision > state.view_revision)
+            newest_member.filter(|(_, status)| status.revision > state.view_revision)
         {
-            state.catch_up_with(&self.view_of(host, status).await?);
+            state.catch_up_with(&self.fetch_view(host, status).await?);
         }
         if let Some(LocalNode { credentials, .. }) = previous {
             state.catch_up_with(&credentials.view);
@@ -149,7 +149,7 @@ impl MemberSurvey {
         Ok(allocations)
     }
 
-    async fn view_of(&self, host: HostId, status: &Status) -> Result<View, MaintenanceError> {
+    async fn fetch_view(&self, host: HostId, status: &Status) -> Result<View, MaintenanceError> {
         if status.authority != self.member_rpc.trust.authority() {
             return Err(MaintenanceError::OtherAuthority);
         }

@@ -33,7 +33,7 @@ pub(crate) struct RollbackDetector {
 }
 
 impl RollbackDetector {
-    pub(crate) fn arm(&self) {
+    pub(crate) fn start_window(&self) {
         self.armed_at.set(Some(Instant::now()));
         self.lost_revision.set(None);
     }

@@ -25,7 +25,7 @@ use super::status::{LocalStatus, MemberRpc, StatusRequest};
 use crate::epoch::Epoch;
 use crate::ipam::catalog::SwarmObject;
 use crate::pki::certificate::{self, Authority, HostClaims, der, epoch_of, issued};
-use crate::pki::token::node_of;
+use crate::pki::token::swarm_node_of;
 use crate::pki::trust::Authenticated;
 use crate::raft::manager::Manager;
 use crate::raft::transport::HostAddresses;
@@ -47,7 +47,7 @@ const MIN_VIEW_POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a leader has to confirm its quorum for a status request.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
-const INVALID_TOKEN: &str =
+const BAD_TOKEN_MESSAGE: &str =
     "invalid join token: run `heddle cluster token` on a manager to get the current one";
 
 type Response = Result<Vec<u8>, RpcError>;
@@ -92,8 +92,8 @@ impl Admission {
 
     /// When the certificate was issued, in Unix time; zero if it cannot be parsed.
     pub(crate) fn issued(&self) -> Duration {
-        let read = || issued(&der(&self.certificate).ok()?, &der(&self.authority).ok()?);
-        read().unwrap_or_default()
+        let read_issue_time = || issued(&der(&self.certificate).ok()?, &der(&self.authority).ok()?);
+        read_issue_time().unwrap_or_default()
     }
 }
 
@@ -143,7 +143,7 @@ impl RpcHandler {
     pub(crate) fn set_manager(&self, manager: Manager, epoch: Epoch) {
         self.manager.replace(Some(manager));
         self.epoch.set(epoch);
-        self.rollback.arm();
+        self.rollback.start_window();
     }
 
     pub(crate) fn manager(&self) -> Option<Manager> {
@@ -152,8 +152,8 @@ impl RpcHandler {
 
     /// The running manager, unless its log is known to be superseded or rolled back.
     fn serving_manager(&self) -> Option<Manager> {
-        let is_current = self.epoch.get() == self.member_rpc.trust.epoch();
-        self.manager().filter(|_| is_current && self.rollback.lost_revision.get().is_none())
+        let is_current_epoch = self.epoch.get() == self.member_rpc.trust.epoch();
+        self.manager().filter(|_| is_current_epoch && self.rollback.lost_revision.get().is_none())
     }
 
     pub(super) fn is_member_address(&self, from: IpAddr) -> bool {
@@ -239,7 +239,7 @@ impl Manager {
         member_rpc: &MemberRpc,
     ) -> Result<Admission, RpcError> {
         let role = self.machine.state().roster.role_for(&request.secret);
-        let role = role.ok_or_else(|| RpcError::refused(INVALID_TOKEN))?;
+        let role = role.ok_or_else(|| RpcError::refused(BAD_TOKEN_MESSAGE))?;
         let JoinRequest { secret, name, address, underlay, version } = request;
         let fingerprint = fingerprint(&caller.certificate);
         let member = Member { name, role, address, underlay, fingerprint, version };
@@ -258,16 +258,16 @@ impl Manager {
         {
             return Err(RpcError::Refused(duplicate::clone_error_message(original)));
         }
-        let node = node_of(&secret);
+        let node = swarm_node_of(&secret);
         if let Some(node) = node.as_ref().filter(|_| known_host.is_none()) {
             self.remove_silent_members(node, member_rpc).await?;
         }
         let host = self.change(Change::Admit(member)).await?;
         // The certificate is issued only after the member is associated with its Docker swarm node.
         if let Some(node) = node {
-            self.command(RaftOperation::Serve(Request::bind_swarm_node(host, node))).await?;
+            self.propose(RaftOperation::Serve(Request::bind_swarm_node(host, node))).await?;
         }
-        self.issue(&caller.certificate, host)
+        self.issue_admission(&caller.certificate, host)
     }
 
     /// Removes the unreachable members of a Docker swarm node. A node that has lost its state directory rejoins with a new
@@ -277,9 +277,9 @@ impl Manager {
         node: &SwarmObject,
         member_rpc: &MemberRpc,
     ) -> Result<(), RpcError> {
-        let members = self.machine.state().members_of(node);
-        let running = member_rpc.statuses(members.clone()).await;
-        for (host, _) in members.into_iter().filter(|(host, _)| !running.contains_key(host)) {
+        let members = self.machine.state().members_on_node(node);
+        let statuses = member_rpc.statuses(members.clone()).await;
+        for (host, _) in members.into_iter().filter(|(host, _)| !statuses.contains_key(host)) {
             self.protect_last_voter(&Change::Dismiss(host))?;
             self.change(Change::Dismiss(host)).await?;
             tracing::info!(%host, "cluster host removed: its swarm node joins with a new identity");
@@ -293,14 +293,14 @@ impl Manager {
     }
 
     async fn change(&self, change: Change) -> Result<HostId, RpcError> {
-        match self.command(RaftOperation::Change(change)).await? {
+        match self.propose(RaftOperation::Change(change)).await? {
             Reply::Changed(changed) => changed.map_err(RpcError::refused),
             _ => Err(RpcError::refused("unexpected reply from the managers")),
         }
     }
 
     /// Issues a certificate for the public key of `peer_cert`, with the host's current role.
-    pub(crate) fn issue(
+    pub(crate) fn issue_admission(
         &self,
         peer_cert: &CertificateDer<'_>,
         host: HostId,
@@ -354,7 +354,7 @@ impl Manager {
                 encode_response(&timeout(view_poll_timeout(since_epoch()), update).await.ok())
             }
             USAGE_PATH => encode_response(&self.machine.state().allocations.usage()),
-            RENEW_PATH => encode_response(&self.issue(&caller.certificate, host)?),
+            RENEW_PATH => encode_response(&self.issue_admission(&caller.certificate, host)?),
             ALLOCATE_PATH => {
                 let request: Request = serde_json::from_slice(body)?;
                 if request.host != host {
@@ -365,7 +365,7 @@ impl Manager {
                         "the request exceeds the cluster's limits or contains an invalid name",
                     );
                 }
-                encode_response(&self.command(RaftOperation::Serve(request)).await?)
+                encode_response(&self.propose(RaftOperation::Serve(request)).await?)
             }
             NODE_INFO_PATH => {
                 let member = serde_json::from_slice(body)?;
@@ -385,7 +385,7 @@ impl Manager {
             ROTATE_CA_PATH if !is_manager => refuse_worker("rotate the CA"),
             ROTATE_CA_PATH => encode_response(&self.rotate_authority(host).await?),
             BACKUP_PATH if !is_manager => refuse_worker("back up the cluster"),
-            BACKUP_PATH => encode_response(&Backup::of(&self.machine.state())?),
+            BACKUP_PATH => encode_response(&Backup::from_state(&self.machine.state())?),
             SECRET_PATH if !is_manager => refuse_worker("read the cluster's join tokens"),
             SECRET_PATH => {
                 let role = serde_json::from_slice(body)?;
@@ -443,7 +443,7 @@ mod tests {
     use crate::rpc::{PROTOCOL, RpcClient};
     use crate::testing::{AUTHORITY, record, run_local};
 
-    const HOSTS: usize = RELAY_THRESHOLD;
+    const HOST_COUNT: usize = RELAY_THRESHOLD;
     const IDLE: Duration = Duration::from_secs(60);
 
     #[test]
@@ -496,7 +496,7 @@ mod tests {
             let handler = Rc::new(RpcHandler::new(member_rpc(host), Rc::clone(&server), local));
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            let peers: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
+            let peers: Vec<_> = (2..).map(HostId).take(HOST_COUNT).collect();
             handler.set_members(peers.iter().chain([&host]).map(|host| (*host, address)).collect());
             let config = handler.member_rpc.tls.server(Arc::new(AcceptAnyClient)).unwrap();
             spawn_local(serve(listener, config, handler));
@@ -516,14 +516,14 @@ mod tests {
                 });
             }
             let wait_for_updates = async |times: usize| {
-                while updates.get() < times * HOSTS {
+                while updates.get() < times * HOST_COUNT {
                     sleep(Duration::from_millis(1)).await;
                 }
             };
             wait_for_updates(1).await;
-            println!("figure: {HOSTS} hosts have synced after {:.2?}", started.elapsed());
-            let bytes = (resident_bytes() - baseline) / HOSTS;
-            println!("figure: both ends of a connection take {bytes} B");
+            println!("figure: {HOST_COUNT} hosts have synced after {:.2?}", started.elapsed());
+            let bytes_per_host = (resident_bytes() - baseline) / HOST_COUNT;
+            println!("figure: both ends of a connection take {bytes_per_host} B");
             let baseline = cpu_time();
             sleep(IDLE).await;
             println!("figure: idling for {IDLE:?} takes {:.2?} of CPU", cpu_time() - baseline);

@@ -39,7 +39,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 pub(crate) struct ManagerSession {
     pub(crate) managers: ManagerClient,
     pub(crate) seeds: watch::Sender<Vec<Seed>>,
-    pub(crate) warned_at: Rc<Cell<Option<Instant>>>,
+    pub(crate) last_warning: Rc<Cell<Option<Instant>>>,
 }
 
 impl ManagerSession {
@@ -51,13 +51,13 @@ impl ManagerSession {
         let (mut failures, mut clients) = (0, BTreeMap::new());
         for attempt in 0.. {
             let managers = self.managers.addresses.borrow().clone();
-            let to = managers[attempt % managers.len()];
-            let mut client = clients.remove(&to).unwrap_or_else(|| self.client_for(to));
+            let address = managers[attempt % managers.len()];
+            let mut client = clients.remove(&address).unwrap_or_else(|| self.client_for(address));
             let has_responded = tokio::select! {
                 has_responded = self.poll_manager(&mut client, &mut view, &events) => has_responded,
-                never = self.connect_standbys(&mut clients, to) => match never {},
+                never = self.connect_standbys(&mut clients, address) => match never {},
             };
-            clients.insert(to, client);
+            clients.insert(address, client);
             failures = if has_responded { 0 } else { failures + 1 };
             if failures >= managers.len() {
                 self.search_managers(&mut view, &events).await;
@@ -96,9 +96,9 @@ impl ManagerSession {
             match timeout(VIEW_POLL_PERIOD + MANAGER_TIMEOUT, poll).await {
                 Ok(Ok(Some(update))) => {
                     has_responded = true;
-                    let pause = view.take(update);
+                    let poll_delay = view.take(update);
                     let _ = events.send(NodeEvent::View(view.clone()));
-                    sleep(pause).await;
+                    sleep(poll_delay).await;
                 }
                 Ok(Err(RpcError::Dismissed)) => {
                     let _ = events.send(NodeEvent::Dismissed);
@@ -143,13 +143,13 @@ impl ManagerSession {
     }
 
     fn client_for(&self, to: SocketAddr) -> RpcClient {
-        RpcClient::new(to, Arc::clone(&self.managers.tls)).keepalive(KEEPALIVE)
+        RpcClient::new(to, Arc::clone(&self.managers.tls)).with_keepalive(KEEPALIVE)
     }
 
     fn warn_of_refusal(&self, error: &RpcError) {
-        let is_due = self.warned_at.get().is_none_or(|time| time.elapsed() >= WARNING_INTERVAL);
+        let is_due = self.last_warning.get().is_none_or(|time| time.elapsed() >= WARNING_INTERVAL);
         if is_due && matches!(error, RpcError::Untrusted(..) | RpcError::Refused(_)) {
-            self.warned_at.set(Some(Instant::now()));
+            self.last_warning.set(Some(Instant::now()));
             tracing::warn!(%error, "cannot get the cluster's state from a manager");
         }
     }

@@ -208,7 +208,7 @@ impl Thread {
         let grants_watch = grants.watch();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(system_error)?;
-        let work = move |mut requests: UnboundedReceiver<Request>| {
+        let thread_main = move |mut requests: UnboundedReceiver<Request>| {
             confine(SandboxProfile::Record);
             let (local_records, grants) = (Rc::default(), Rc::new(grants));
             let resources = NodeResources { identity, directory, local_records, grants };
@@ -220,7 +220,7 @@ impl Thread {
                     while let Some(request) = requests.recv().await {
                         match request {
                             Request::Run(job) => _ = queue.send(job),
-                            Request::Publish(records) => local_records.put(records),
+                            Request::Publish(records) => local_records.publish(records),
                         }
                     }
                 };
@@ -233,7 +233,7 @@ impl Thread {
             // A blocking DNS lookup may still be running.
             runtime.shutdown_background();
         };
-        let service_thread = ServiceThread::start("cluster", work).map_err(system_error)?;
+        let service_thread = ServiceThread::start("cluster", thread_main).map_err(system_error)?;
         Ok((Self { service_thread, grants: grants_watch }, event_receiver, stored_view))
     }
 
@@ -244,7 +244,7 @@ impl Thread {
 
     /// Queues an admin command, and returns the channel for its result.
     pub fn order(&self, command: AdminCommand) -> oneshot::Receiver<Result<AdminReply, Error>> {
-        self.queue(async |event_loop, reply_to| match command {
+        self.queue_job(async |event_loop, reply_to| match command {
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
                 _ = reply_to.send(event_loop.change_membership(command).await);
             }
@@ -255,7 +255,7 @@ impl Thread {
     /// Sends an allocation request to the managers. A grant is in [`Self::held`] before its result is
     /// delivered.
     pub fn ask(&self, request: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
-        self.queue(async |event_loop, reply_to| match &event_loop.member {
+        self.queue_job(async |event_loop, reply_to| match &event_loop.local_node {
             Some(member) => member.allocate(request, reply_to),
             None => _ = reply_to.send(Err(GrantError::Unanswered(Error::Alone.to_string()))),
         })
@@ -263,10 +263,10 @@ impl Thread {
 
     /// Sets this host's current addresses and configured seeds. It has no effect outside a cluster.
     pub fn introduce(&self, info: NodeInfo, seeds: Vec<Seed>) {
-        self.queue::<()>(async |event_loop, _| {
+        self.queue_job::<()>(async |event_loop, _| {
             event_loop.set_node_info(info, seeds).await;
             // The daemon calls this once a second, so reconciling here and postponing the timer saves the thread separate wake-ups.
-            if event_loop.member.is_some() {
+            if event_loop.local_node.is_some() {
                 event_loop.next_reconcile += RECONCILE_INTERVAL;
             }
         });
@@ -283,7 +283,7 @@ impl Thread {
     }
 
     /// Queues a job for the cluster thread, and returns a channel for its result. The caller may drop the channel.
-    fn queue<T: Send + 'static>(
+    fn queue_job<T: Send + 'static>(
         &self,
         job: impl AsyncFnOnce(&mut EventLoop, oneshot::Sender<T>) + Send + 'static,
     ) -> oneshot::Receiver<T> {
@@ -297,7 +297,7 @@ impl Thread {
 struct EventLoop {
     resources: NodeResources,
     events: UnboundedSender<ClusterEvent>,
-    member: Option<LocalNode>,
+    local_node: Option<LocalNode>,
     admin_tasks: JoinSet<()>,
     /// The address of the original host, if this host was found to run with a copy of its state directory.
     original_address: Option<SocketAddr>,
@@ -310,7 +310,7 @@ impl EventLoop {
         Self {
             resources,
             events,
-            member: None,
+            local_node: None,
             admin_tasks,
             original_address: None,
             next_reconcile,
@@ -321,26 +321,26 @@ impl EventLoop {
         if let Some(credentials) = credentials {
             match find_original(&credentials, &self.resources.identity).await {
                 Some(original) => {
-                    lifecycle::forget(&self.resources.directory);
+                    lifecycle::delete_state(&self.resources.directory);
                     self.leave_as_duplicate(original).await;
                 }
                 // No view event is sent here, because the control thread received the stored view when it started this thread.
-                None => self.resume(credentials),
+                None => self.resume_membership(credentials),
             }
         }
         loop {
             tokio::select! {
                 Some(job) = jobs.recv() => job(&mut self).await,
-                event = next_event(self.member.as_mut()) => self.handle_event(event).await,
+                event = next_event(self.local_node.as_mut()) => self.handle_event(event).await,
                 Some(_) = self.admin_tasks.join_next() => {}
-                () = sleep_until(self.next_reconcile), if self.member.is_some() => self.reconcile().await,
+                () = sleep_until(self.next_reconcile), if self.local_node.is_some() => self.reconcile().await,
             }
         }
     }
 
-    fn resume(&mut self, credentials: NodeCredentials) {
+    fn resume_membership(&mut self, credentials: NodeCredentials) {
         match LocalNode::new(credentials, self.resources.clone()) {
-            Ok(member) => self.member = Some(member),
+            Ok(member) => self.local_node = Some(member),
             Err(error) => tracing::error!(%error, "cannot resume this host's cluster membership"),
         }
     }
@@ -352,7 +352,7 @@ impl EventLoop {
             duplicate::clone_error_message(original)
         );
         self.original_address = Some(original);
-        self.forget().await;
+        self.end_membership().await;
     }
 
     /// Runs `work`, which sends admin requests to the managers, in a separate task, and sends its result to `reply_to`.
@@ -361,13 +361,13 @@ impl EventLoop {
         reply_to: oneshot::Sender<Result<T, E>>,
         work: impl AsyncFnOnce(AdminClient) -> Result<T, E> + 'static,
     ) {
-        let client = self.member.as_ref().map(LocalNode::admin_client).ok_or(Error::Alone);
+        let client = self.local_node.as_ref().map(LocalNode::admin_client).ok_or(Error::Alone);
         let result = async { work(client?).await };
         self.admin_tasks.spawn_local(async { _ = reply_to.send(result.await) });
     }
 
     async fn set_node_info(&mut self, info: NodeInfo, seeds: Vec<Seed>) {
-        if let Some(member) = &mut self.member
+        if let Some(member) = &mut self.local_node
             && let Err(error) = member.set_info(info, seeds).await
         {
             tracing::error!(%error, "cannot sync records with other hosts");
@@ -376,7 +376,7 @@ impl EventLoop {
     }
 
     async fn reconcile(&mut self) {
-        if let Some(member) = &mut self.member {
+        if let Some(member) = &mut self.local_node {
             member.reconcile().await;
             self.next_reconcile = Instant::now() + RECONCILE_INTERVAL;
         }
@@ -385,19 +385,19 @@ impl EventLoop {
     async fn change_membership(&mut self, command: AdminCommand) -> Result<AdminReply, Error> {
         self.clear_stale_grants()?;
         let resources = self.resources.clone();
-        match (command, &self.member) {
+        match (command, &self.local_node) {
             (AdminCommand::Found(info), None) => {
-                self.member = Some(LocalNode::init(info, resources).await?);
+                self.local_node = Some(LocalNode::init(info, resources).await?);
             }
             (AdminCommand::Join(info, token, seeds), None) => {
-                self.member = Some(LocalNode::join(info, token, seeds, resources).await?);
+                self.local_node = Some(LocalNode::join(info, token, seeds, resources).await?);
             }
             (AdminCommand::Leave(force), Some(member)) => {
                 let result = member.leave().await;
                 if !force {
                     result?;
                 }
-                self.forget().await;
+                self.end_membership().await;
             }
             (_, Some(_)) => return Err(Error::Member),
             (_, None) => return Err(Error::Alone),
@@ -407,10 +407,10 @@ impl EventLoop {
 
     /// Clears address and port grants that remain because a power loss interrupted leaving the cluster.
     fn clear_stale_grants(&self) -> Result<(), Error> {
-        if self.member.is_some() {
+        if self.local_node.is_some() {
             return Ok(());
         }
-        let result = self.resources.grants.change(|held| *held = HeldGrants::default());
+        let result = self.resources.grants.update(|held| *held = HeldGrants::default());
         result.map_err(|error| Error::System(self.resources.directory.clone(), error))
     }
 
@@ -428,7 +428,7 @@ impl EventLoop {
             }
             NodeEvent::GossipRejected(count) => self.emit(ClusterEvent::Refused(count)),
             NodeEvent::Renewed(admission) => {
-                if let Some(member) = &mut self.member
+                if let Some(member) = &mut self.local_node
                     && let Err(error) = member.install_certificate(admission)
                 {
                     tracing::error!(%error, "the renewed cluster certificate is unusable");
@@ -436,7 +436,7 @@ impl EventLoop {
             }
             NodeEvent::Dismissed => {
                 tracing::warn!("this host was removed from its cluster");
-                self.forget().await;
+                self.end_membership().await;
             }
             NodeEvent::Duplicate(original) => self.leave_as_duplicate(original).await,
             NodeEvent::GrantsReplaced => self.emit_view_again(),
@@ -445,27 +445,27 @@ impl EventLoop {
 
     /// Applies a change that may start or stop sync tasks.
     fn update_sync(&mut self, change: impl FnOnce(&mut LocalNode) -> Result<(), Error>) {
-        if let Some(Err(error)) = self.member.as_mut().map(change) {
+        if let Some(Err(error)) = self.local_node.as_mut().map(change) {
             tracing::error!(%error, "cannot sync records with other hosts");
         }
     }
 
     /// Sends the current cluster view again, so that the control thread reconciles its objects with the view and the grants.
     fn emit_view_again(&self) {
-        if let Some(member) = &self.member {
+        if let Some(member) = &self.local_node {
             self.emit(ClusterEvent::Cluster(member.credentials.view.clone()));
         }
     }
 
     /// Ends the membership and deletes its stored state.
-    async fn forget(&mut self) {
+    async fn end_membership(&mut self) {
         // The grants are cleared, because the managers may give them to other hosts before this host joins again.
-        if let Err(error) = self.resources.grants.change(|held| *held = HeldGrants::default()) {
+        if let Err(error) = self.resources.grants.update(|held| *held = HeldGrants::default()) {
             tracing::error!(%error, "cannot clear this host's stored cluster allocations");
         }
-        if let Some(member) = self.member.take() {
+        if let Some(member) = self.local_node.take() {
             member.stop().await;
-            lifecycle::forget(&self.resources.directory);
+            lifecycle::delete_state(&self.resources.directory);
         }
         self.emit(ClusterEvent::Cluster(View::default()));
     }

@@ -118,14 +118,14 @@ impl Authority {
     ) -> Result<String, Error> {
         let issuer = Issuer::new(ca_parameters()?, KeyPair::from_pem(&self.key.0)?);
         let key = EndEntityCert::try_from(peer_cert)?.subject_public_key_info();
-        let point = key.strip_prefix(&P256_SPKI_PREFIX).ok_or(Error::OtherKey)?.to_vec();
+        let ec_point = key.strip_prefix(&P256_SPKI_PREFIX).ok_or(Error::OtherKey)?.to_vec();
         let names = [format!("{host}.{}.{DOMAIN}", role.name()), format!("{epoch}{EPOCH_SUFFIX}")];
         let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::CommonName, format!("host {host}"));
         let unix_epoch = date_time_ymd(1970, 1, 1);
         params.not_before = unix_epoch + now.saturating_sub(MAX_CLOCK_SKEW);
         params.not_after = unix_epoch + now + LIFETIME;
-        Ok(params.signed_by(&P256PublicKey(point), &issuer)?.pem())
+        Ok(params.signed_by(&P256PublicKey(ec_point), &issuer)?.pem())
     }
 }
 
@@ -168,7 +168,7 @@ pub(crate) fn epoch_of(peer_cert: &CertificateDer<'_>) -> Epoch {
     Epoch(certificate.and_then(|cert| cert.valid_dns_names().find_map(parse)).unwrap_or_default())
 }
 
-pub(crate) fn pem(certificate: &CertificateDer<'_>) -> String {
+pub(crate) fn to_pem(certificate: &CertificateDer<'_>) -> String {
     let text = BASE64_STANDARD.encode(certificate);
     format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
 }

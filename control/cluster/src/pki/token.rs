@@ -37,7 +37,7 @@ impl Token {
     /// Derives a join token that is valid only for this Docker swarm node, with the same role. The node's IDs must be alphanumeric.
     pub fn for_node(&self, node: &SwarmObject) -> Result<Self, BadToken> {
         let secret = node_secret(&self.secret, node);
-        let is_valid = node_of(&secret).as_ref() == Some(node);
+        let is_valid = swarm_node_of(&secret).as_ref() == Some(node);
         is_valid.then_some(Self { authority: self.authority, secret }).ok_or(BadToken)
     }
 }
@@ -59,9 +59,9 @@ impl FromStr for Token {
         let authority = format!("sha256:{authority}").parse().map_err(|_| BadToken)?;
         let secret = SecretString(secret.to_owned());
         let (digits, ids) = secret.0.split_at_checked(SECRET_DIGITS).ok_or(BadToken)?;
-        let is_secret = digits.bytes().all(|byte| byte.is_ascii_hexdigit())
-            && (ids.is_empty() || node_of(&secret).is_some());
-        is_secret.then_some(Self { authority, secret }).ok_or(BadToken)
+        let is_well_formed = digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && (ids.is_empty() || swarm_node_of(&secret).is_some());
+        is_well_formed.then_some(Self { authority, secret }).ok_or(BadToken)
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn node_secret(role_secret: &SecretString, node: &SwarmObject) -> Sec
 }
 
 /// The swarm node that a secret names. This does not verify the secret.
-pub(crate) fn node_of(secret: &SecretString) -> Option<SwarmObject> {
+pub(crate) fn swarm_node_of(secret: &SecretString) -> Option<SwarmObject> {
     let (swarm, id) = secret.0.get(SECRET_DIGITS..)?.strip_prefix('-')?.split_once('-')?;
     let is_id = |id: &str| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
     let node = SwarmObject::new(swarm.to_owned(), id.to_owned());

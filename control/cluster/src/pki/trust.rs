@@ -60,7 +60,7 @@ impl ClusterTrust {
         let claims = match HostClaims::of(leaf, &anchors.authority, now) {
             Ok(claims) => claims,
             Err(error) => {
-                let claims = anchors.member(leaf, chain).ok_or(error)?;
+                let claims = anchors.member_claims(leaf, chain).ok_or(error)?;
                 if claims.role == Role::Worker {
                     // The CA has not verified this certificate, so its epoch is capped: a worker must not be able to
                     // demote managers by claiming a recovery.
@@ -105,7 +105,7 @@ impl ClusterTrust {
         self.anchors().epoch
     }
 
-    pub(crate) fn note_epoch(&self, epoch: Epoch) {
+    pub(crate) fn raise_epoch(&self, epoch: Epoch) {
         let mut anchors = self.anchors();
         anchors.epoch = anchors.epoch.max(epoch);
     }
@@ -117,7 +117,7 @@ impl ClusterTrust {
 
 impl Anchors {
     /// The claims of the member whose identity certificate ends `chain`, if that has the same public key as `leaf`.
-    fn member(
+    fn member_claims(
         &self,
         leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],

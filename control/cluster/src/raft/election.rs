@@ -41,26 +41,26 @@ struct Leadership {
     is_leader: bool,
     leader: Option<HostId>,
     /// The time since the leader's last heartbeat, or since this manager last voted.
-    idle_time: Duration,
+    heartbeat_age: Duration,
 }
 
 impl Manager {
     /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails.
     pub(crate) async fn run_timers<L: RaftLink>(self, connect: impl Fn(HostId, &BasicNode) -> L) {
         let mut election_timeout = Random.gen_range(FORCED_ELECTION_TIMEOUT);
-        while let Some(Leadership { is_leader, leader, idle_time }) = self.leadership().await {
+        while let Some(Leadership { is_leader, leader, heartbeat_age }) = self.leadership().await {
             let pause = if is_leader {
                 self.send_heartbeats().await;
                 Duration::ZERO
-            } else if idle_time <= LEADER_LEASE {
+            } else if heartbeat_age <= LEADER_LEASE {
                 // Without a known leader the sleep is capped, so that this manager sends heartbeats in time if it wins the election.
-                let remaining = LEADER_LEASE - idle_time + Random.gen_range(PRE_VOTE_DELAY);
+                let remaining = LEADER_LEASE - heartbeat_age + Random.gen_range(PRE_VOTE_DELAY);
                 if leader.is_some() { remaining } else { remaining.min(RPC_TIMEOUT) }
             } else {
                 let may_start =
-                    idle_time > election_timeout || self.pre_vote(leader, &connect).await;
+                    heartbeat_age > election_timeout || self.pre_vote(leader, &connect).await;
                 // A heartbeat may have arrived during the pre-vote.
-                let is_still_idle = |current: Leadership| current.idle_time >= idle_time;
+                let is_still_idle = |current: Leadership| current.heartbeat_age >= heartbeat_age;
                 if may_start && self.leadership().await.is_some_and(is_still_idle) {
                     let _ = self.raft.trigger().elect().await;
                     election_timeout = Random.gen_range(FORCED_ELECTION_TIMEOUT);
@@ -84,8 +84,8 @@ impl Manager {
 
     /// Whether this manager would vote for `candidate`. `None` if Raft has failed here, so that a failed leader cannot veto an election.
     pub(crate) async fn would_vote(&self, candidate: PreVote) -> Option<bool> {
-        let Leadership { is_leader, idle_time, .. } = self.leadership().await?;
-        Some(!is_leader && idle_time > LEADER_LEASE && candidate.last_log >= self.last_log())
+        let Leadership { is_leader, heartbeat_age, .. } = self.leadership().await?;
+        Some(!is_leader && heartbeat_age > LEADER_LEASE && candidate.last_log >= self.last_log())
     }
 
     /// Whether this manager is a voter, a majority would vote for it, and `leader` does not object.
@@ -110,9 +110,9 @@ impl Manager {
         }
         let mut supporters = BTreeSet::from([self.host_id]);
         loop {
-            let mut groups = membership.get_joint_config().iter();
+            let mut voter_sets = membership.get_joint_config().iter();
             let is_majority =
-                groups.all(|group| 2 * group.intersection(&supporters).count() > group.len());
+                voter_sets.all(|group| 2 * group.intersection(&supporters).count() > group.len());
             let deadline = started + if is_majority { LEADER_VETO_TIMEOUT } else { VOTE_TIMEOUT };
             match timeout_at(deadline, responses.join_next()).await {
                 Ok(Some(Ok((voter, Some(true))))) => _ = supporters.insert(voter),
@@ -129,7 +129,7 @@ impl Manager {
             Leadership {
                 is_leader: state.server_state == ServerState::Leader,
                 leader: vote.leader_id().voted_for().filter(|_| vote.is_committed()),
-                idle_time: state.vote_last_modified().map_or(Duration::ZERO, |at| at.elapsed()),
+                heartbeat_age: state.vote_last_modified().map_or(Duration::ZERO, |at| at.elapsed()),
             }
         });
         leadership.await.ok()

@@ -121,9 +121,9 @@ impl LogStore {
 
     /// The index of the last entry, which may be in the snapshot.
     pub(crate) fn last_index(&self) -> u64 {
-        let logged = self.0.log.borrow().entries.keys().next_back().copied();
+        let last_logged = self.0.log.borrow().entries.keys().next_back().copied();
         let snapshot_log_id = self.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
-        logged.max(snapshot_log_id.map(|last| last.index)).unwrap_or_default()
+        last_logged.max(snapshot_log_id.map(|last| last.index)).unwrap_or_default()
     }
 
     pub(crate) fn entries_after(&self, snapshot: Option<LogId>) -> Vec<Entry> {
@@ -147,7 +147,7 @@ impl LogStore {
 
     /// Forces a restarted leader to stand for election again. openraft would resume its old term, and with a rolled-back
     /// log it would then write different entries under the log IDs of committed ones.
-    pub(crate) fn forget_leadership(&self, host: HostId) -> Result<(), Error> {
+    pub(crate) fn reset_leader_vote(&self, host: HostId) -> Result<(), Error> {
         match self.0.read::<Vote>(VOTE_KEY)? {
             Some(vote) if vote.is_committed() && vote.leader_id.node_id == host => {
                 self.0.put(VOTE_KEY, &Vote::new(vote.leader_id.term, host))
@@ -157,7 +157,7 @@ impl LogStore {
     }
 
     /// Makes an empty log start after the snapshot that ends with `last`.
-    pub(crate) fn begin_after(&self, last: LogId) -> Result<(), Error> {
+    pub(crate) fn set_log_start(&self, last: LogId) -> Result<(), Error> {
         self.0.put(VOTE_KEY, &Vote::new(last.leader_id.term, last.leader_id.node_id))?;
         self.0.put(PURGED_KEY, &last)?;
         self.0.log.borrow_mut().purged = Some(last);

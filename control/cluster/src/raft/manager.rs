@@ -90,7 +90,7 @@ impl Manager {
     ) -> Result<Self, Error> {
         let machine = StateMachine::new(log.clone())?;
         let is_sole_voter = log.is_sole_voter(host_id);
-        log.forget_leadership(host_id)?;
+        log.reset_leader_vote(host_id)?;
         let (config, transport) = (Arc::new(config(interval)), RaftTransport(connect));
         let raft =
             Raft::new(host_id, config, transport, log, machine.clone()).await.map_err(Box::new)?;
@@ -101,7 +101,7 @@ impl Manager {
     }
 
     /// Deletes the Raft log. This host must not be a manager.
-    pub(crate) fn forget(directory: &Path) {
+    pub(crate) fn delete_log(directory: &Path) {
         if let Err(error) = std::fs::remove_file(directory.join(FILE_NAME))
             && error.kind() != ErrorKind::NotFound
         {
@@ -118,7 +118,7 @@ impl Manager {
         let wait = self.raft.wait(Some(COMMIT_TIMEOUT));
         let election = wait.metrics(is_leader, "this manager is the leader").await;
         election.map_err(|error| Error::Used(error.to_string()))?;
-        match self.command(RaftOperation::Change(first)).await {
+        match self.propose(RaftOperation::Change(first)).await {
             Ok(Reply::Changed(Ok(_))) => Ok(()),
             reply => Err(Error::Used(format!("{reply:?}"))),
         }
@@ -136,7 +136,7 @@ impl Manager {
     }
 
     /// Commits an operation, if all members support it.
-    pub(crate) async fn command(&self, operation: RaftOperation) -> Result<Reply, RpcError> {
+    pub(crate) async fn propose(&self, operation: RaftOperation) -> Result<Reply, RpcError> {
         let outdated_member =
             || self.machine.state().roster.lacks(required_version(&operation)).cloned();
         if outdated_member().is_some() {
@@ -160,7 +160,7 @@ impl Manager {
         }
     }
 
-    pub(crate) fn failure(&self) -> Option<Fatal<HostId>> {
+    pub(crate) fn fatal_error(&self) -> Option<Fatal<HostId>> {
         let metrics = self.raft.metrics();
         let has_stopped = metrics.has_changed().is_err();
         let failure = metrics.borrow().running_state.clone().err();
@@ -176,7 +176,7 @@ impl Manager {
                 // A snapshot makes the CA available right at startup, which a manager needs to renew its own expired certificate.
                 let _ = self.raft.trigger().snapshot().await;
             }
-            let is_membership_final = self.step_membership().await;
+            let is_membership_final = self.advance_membership().await;
             // openraft's periodic tick is enabled only during membership changes: a leader that has removed itself needs it to step down.
             self.raft.runtime_config().tick(!is_membership_final);
             if is_membership_final && has_snapshot {
@@ -214,13 +214,13 @@ impl Manager {
         let secret = SecretString::random::<32>();
         #[cfg(feature = "next")]
         if force {
-            return self.command(RaftOperation::Renew(secret)).await;
+            return self.propose(RaftOperation::Renew(secret)).await;
         }
-        self.command(RaftOperation::Turn { secret, is_wished: force }).await
+        self.propose(RaftOperation::Turn { secret, is_wished: force }).await
     }
 
     /// Makes the next pending change to the Raft voters and learners. Returns whether this manager has no change left to make.
-    async fn step_membership(&self) -> bool {
+    async fn advance_membership(&self) -> bool {
         let metrics = self.raft.metrics().borrow().clone();
         if metrics.current_leader != Some(self.host_id) {
             return !metrics.state.is_leader();
@@ -240,11 +240,11 @@ impl Manager {
             return false;
         }
         // Only a learner that has caught up becomes a voter, or commits could stall.
-        let last = metrics.last_log_index.unwrap_or_default();
+        let last_index = metrics.last_log_index.unwrap_or_default();
         let matched_index =
             |host: &HostId| Some((*metrics.replication.as_ref()?.get(host)?)?.index);
         let is_ready = |host: &HostId| {
-            matched_index(host).is_some_and(|index| index + MAX_LEARNER_LAG >= last)
+            matched_index(host).is_some_and(|index| index + MAX_LEARNER_LAG >= last_index)
         };
         let hosts = desired.keys().filter(|&host| voters.contains(host) || is_ready(host));
         let hosts = match &membership.get_joint_config()[..] {

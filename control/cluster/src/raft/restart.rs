@@ -19,9 +19,9 @@ use crate::state::State;
 /// may have committed them.
 pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
     let mut machine = StateMachine::new(log.clone())?;
-    let applied = log.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+    let last_applied = log.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
     // The result is ignored, because applying entries does no I/O and cannot fail.
-    let _ = machine.apply(log.entries_after(applied)).await;
+    let _ = machine.apply(log.entries_after(last_applied)).await;
     Ok(machine.state().clone())
 }
 
@@ -42,7 +42,7 @@ pub(crate) async fn init_recovered_log(
         snapshot_id: first_id.to_string(),
     };
     log.keep(Rc::new(Snapshot { meta, state: to_raw_value(state)? }))?;
-    log.begin_after(first_id)?;
+    log.set_log_start(first_id)?;
     let mut view = View::default();
     view.take(StateMachine::new(log.clone())?.next(host, Revision::default()).await);
     Ok(view)

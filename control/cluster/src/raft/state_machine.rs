@@ -39,7 +39,7 @@ pub struct StateMachine {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ViewCounters {
     /// The log index of the last change that concerns all hosts.
-    general: u64,
+    view_revision: u64,
     /// How often any host has joined or left an overlay network.
     network_changes: u64,
 }
@@ -57,7 +57,7 @@ impl StateMachine {
         let applied = log.snapshot().map(|snapshot| AppliedState::new(&snapshot)).transpose()?;
         let applied = Rc::new(RefCell::new(applied.unwrap_or_default()));
         let machine = Self { applied, log, counters: Rc::default(), recent_views: Rc::default() };
-        machine.notify();
+        machine.wake_pollers();
         Ok(machine)
     }
 
@@ -71,7 +71,7 @@ impl StateMachine {
     pub fn view(&self) -> View {
         let AppliedState { state, membership, last } = &*self.applied.borrow();
         View {
-            revision: self.counters.borrow().general,
+            revision: self.counters.borrow().view_revision,
             leader: last.map(|last| last.leader_id.node_id),
             members: state.roster.members().clone(),
             deciding: membership.voter_ids().collect(),
@@ -89,12 +89,12 @@ impl StateMachine {
     pub async fn next(&self, host: HostId, known: Revision) -> Update {
         let mut counters = self.counters.subscribe();
         loop {
-            let general = counters.borrow_and_update().general;
+            let general = counters.borrow_and_update().view_revision;
             let presence = self.state().presence.revision(host);
             let latest = Revision { general, neighbours: presence, is_whole: true };
             // A removed host has no network peers, and must learn of its removal at once.
             let is_removed = self.state().roster.was_dismissed(host);
-            if is_removed || latest.is_after(known) {
+            if is_removed || latest.is_newer_than(known) {
                 let present = self.state().presence.around(host);
                 let stays = self.state().presence.stays(host);
                 if !is_removed && general == known.general {
@@ -118,12 +118,12 @@ impl StateMachine {
     }
 
     /// Wakes the long polls if the view or a network's membership has changed.
-    fn notify(&self) {
-        let general = self.state().view_revision;
-        let latest = ViewCounters { general, network_changes: self.state().presence.count() };
+    fn wake_pollers(&self) {
+        let view_revision = self.state().view_revision;
+        let latest = ViewCounters { view_revision, network_changes: self.state().presence.count() };
         self.counters.send_if_modified(|counters| std::mem::replace(counters, latest) != latest);
         let mut recent_views = self.recent_views.borrow_mut();
-        if recent_views.front().is_none_or(|last| last.revision != general) {
+        if recent_views.front().is_none_or(|last| last.revision != view_revision) {
             recent_views.truncate(RECENT_VIEWS - 1);
             recent_views.push_front(self.view());
         }
@@ -144,7 +144,7 @@ impl StateMachine {
         let applied = AppliedState::new(&snapshot)?;
         self.log.keep(Rc::new(snapshot))?;
         self.applied.replace(applied);
-        self.notify();
+        self.wake_pollers();
         Ok(())
     }
 }
@@ -202,7 +202,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         });
         let replies = replies.collect();
         drop(applied);
-        self.notify();
+        self.wake_pollers();
         Ok(replies)
     }
 

@@ -45,7 +45,7 @@ pub(crate) trait RaftLink: 'static {
 }
 
 pub(crate) struct RpcLink {
-    pub(crate) to: HostId,
+    pub(crate) target: HostId,
     pub(crate) addresses: HostAddresses,
     /// The RPC client for the target manager; `None` if its address cannot be parsed.
     pub(crate) client: Option<RpcClient>,
@@ -58,7 +58,7 @@ impl RaftLink for RpcLink {
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
         let client = self.client.as_mut().ok_or(RpcError::Elsewhere(None))?;
-        self.addresses.borrow().get(&self.to).inspect(|address| client.set_address(**address));
+        self.addresses.borrow().get(&self.target).inspect(|address| client.set_address(**address));
         client.call(path, body).await
     }
 }
@@ -67,10 +67,10 @@ impl RaftLink for RpcLink {
 pub(super) struct RaftTransport<F>(pub(super) F);
 
 pub(super) struct RaftConnection<L> {
-    to: HostId,
+    target: HostId,
     link: L,
     /// The highest Raft log index that the follower has acknowledged.
-    acknowledged: Option<u64>,
+    acked_index: Option<u64>,
 }
 
 impl<L: RaftLink, F: Fn(HostId, &BasicNode) -> L + 'static> RaftNetworkFactory<RaftTypes>
@@ -78,13 +78,13 @@ impl<L: RaftLink, F: Fn(HostId, &BasicNode) -> L + 'static> RaftNetworkFactory<R
 {
     type Network = RaftConnection<L>;
 
-    async fn new_client(&mut self, to: HostId, node: &BasicNode) -> RaftConnection<L> {
-        RaftConnection { to, link: self.0(to, node), acknowledged: None }
+    async fn new_client(&mut self, target: HostId, node: &BasicNode) -> RaftConnection<L> {
+        RaftConnection { target, link: self.0(target, node), acked_index: None }
     }
 }
 
 /// Every failure is reported as `Unreachable`, which makes openraft back off.
-fn unreachable(error: impl std::error::Error + 'static) -> Unreachable {
+fn to_unreachable(error: impl std::error::Error + 'static) -> Unreachable {
     Unreachable::new(&error)
 }
 
@@ -96,18 +96,18 @@ impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
         entries: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<HostId>, RaftRpcError> {
-        let response = self.link.call(APPEND_PATH, &entries).await.map_err(unreachable)?;
-        let previous = entries.prev_log_id.map(|id| id.index);
+        let response = self.link.call(APPEND_PATH, &entries).await.map_err(to_unreachable)?;
+        let prev_index = entries.prev_log_id.map(|id| id.index);
         match response {
             AppendEntriesResponse::Success => {
-                let last = entries.entries.last().map(|entry| entry.log_id.index);
-                self.acknowledged = self.acknowledged.max(last.or(previous));
+                let last_index = entries.entries.last().map(|entry| entry.log_id.index);
+                self.acked_index = self.acked_index.max(last_index.or(prev_index));
             }
             AppendEntriesResponse::Conflict
-                if previous.is_some() && previous <= self.acknowledged =>
+                if prev_index.is_some() && prev_index <= self.acked_index =>
             {
-                self.acknowledged = None;
-                tracing::warn!(host = %self.to,
+                self.acked_index = None;
+                tracing::warn!(host = %self.target,
                     "a manager's Raft log was rolled back; sending it the lost entries");
             }
             _ => {}
@@ -120,7 +120,7 @@ impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
         request: VoteRequest<HostId>,
         _: RPCOption,
     ) -> Result<VoteResponse<HostId>, RaftRpcError> {
-        Ok(self.link.call(VOTE_PATH, &request).await.map_err(unreachable)?)
+        Ok(self.link.call(VOTE_PATH, &request).await.map_err(to_unreachable)?)
     }
 
     async fn full_snapshot(
@@ -130,9 +130,9 @@ impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
         _: impl Future<Output = ReplicationClosed> + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
-        let state = serde_json::from_slice(&snapshot).map_err(unreachable)?;
+        let state = serde_json::from_slice(&snapshot).map_err(to_unreachable)?;
         let message = SnapshotMessage { vote, meta, state };
         let response = timeout(option.hard_ttl(), self.link.call(SNAPSHOT_PATH, &message)).await;
-        Ok(response.map_err(unreachable)?.map_err(unreachable)?)
+        Ok(response.map_err(to_unreachable)?.map_err(to_unreachable)?)
     }
 }

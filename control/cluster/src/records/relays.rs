@@ -32,7 +32,7 @@ pub(crate) type Subscriptions = BTreeMap<u32, RecordScope>;
 
 /// The live hosts to sync from, with the subscriptions for each. Networks with more than
 /// `relay_threshold` other hosts use relays.
-pub(crate) fn sources(
+pub(crate) fn sync_sources(
     local_host: HostId,
     network_peers: &NetworkPeers,
     dead: &BTreeSet<HostId>,
@@ -40,11 +40,11 @@ pub(crate) fn sources(
 ) -> BTreeMap<HostId, Subscriptions> {
     let mut sources = BTreeMap::<_, Subscriptions>::new();
     for (&vni, peers) in network_peers {
-        let alive = peers - dead;
+        let live_peers = peers - dead;
         let (hosts, scope) = if peers.len() > relay_threshold {
-            (relays(local_host, &alive), RecordScope::All)
+            (relays(local_host, &live_peers), RecordScope::All)
         } else {
-            (alive, RecordScope::Own)
+            (live_peers, RecordScope::Own)
         };
         for host in hosts {
             sources.entry(host).or_default().insert(vni, scope);
@@ -111,9 +111,9 @@ mod tests {
     /// The second case checks the relay graph after every third host has failed.
     #[test]
     fn records_reach_a_thousand_hosts_within_seven_hops() {
-        let hosts_before = (1..=1_000).map(HostId);
-        let survivors = hosts_before.clone().filter(|host| host.0 % 3 > 0);
-        for hosts in [hosts_before.collect(), survivors.collect::<BTreeSet<_>>()] {
+        let all_hosts = (1..=1_000).map(HostId);
+        let survivors = all_hosts.clone().filter(|host| host.0 % 3 > 0);
+        for hosts in [all_hosts.collect(), survivors.collect::<BTreeSet<_>>()] {
             for origin in [1, 67, 1_000].map(HostId) {
                 let (hops, max_subscribers) = hops_and_max_fanout(&hosts, origin);
                 println!("{hops} hops, at most {max_subscribers} subscribe to one host");
@@ -126,7 +126,7 @@ mod tests {
     fn small_networks_sync_directly_and_large_ones_use_relays() {
         let hosts = |numbers: std::ops::Range<u64>| numbers.map(HostId).collect::<BTreeSet<_>>();
         let network_peers = NetworkPeers::from([(5, hosts(2..4)), (6, hosts(3..90))]);
-        let sources = sources(HostId(1), &network_peers, &hosts(3..4), 20);
+        let sources = sync_sources(HostId(1), &network_peers, &hosts(3..4), 20);
         assert_eq!(sources[&HostId(2)].get(&5), Some(&RecordScope::Own));
         assert!(sources.len() <= 1 + 6 && !sources.contains_key(&HostId(3)), "{sources:?}");
         let mut large_scopes = sources.values().filter_map(|scopes| scopes.get(&6));

@@ -34,7 +34,7 @@ pub(crate) use sync_session::{SyncTransport, sync_from};
 
 /// How many versions of a record set are remembered. A host that has none of them receives the
 /// whole set.
-const VERSION_HISTORY: usize = 32;
+const MAX_HISTORY_LEN: usize = 32;
 /// How long to keep a record set whose host is not known to be in the network. The managers may not have reported the host yet.
 const INACTIVE_SET_TTL: Duration = Duration::from_secs(60);
 /// The interval between full comparisons of record set versions with a peer: the minimum for small networks, and the maximum.
@@ -77,7 +77,7 @@ pub(crate) struct SyncResponse {
 pub(crate) struct ReplicaStore {
     trust: ClusterTrust,
     state: RefCell<StoreState>,
-    decoded: RefCell<BTreeMap<HostId, DecodedRecords>>,
+    decoded_cache: RefCell<BTreeMap<HostId, DecodedRecords>>,
     own_set_changed: Notify,
     any_set_changed: Notify,
 }
@@ -106,12 +106,12 @@ struct DecodedRecords {
 #[derive(Debug, Default)]
 struct SyncScope {
     host: HostId,
-    local: Rc<LocalRecords>,
+    local_records: Rc<LocalRecords>,
     /// The other hosts in each network, once the managers have reported them.
     peers: Option<NetworkPeers>,
     epochs: MembershipEpochs,
     /// Dead hosts, whose sets are not relayed: a host that has just started could not tell that they are stale.
-    dead: BTreeSet<HostId>,
+    dead_hosts: BTreeSet<HostId>,
 }
 
 #[derive(Debug)]
@@ -138,18 +138,18 @@ impl ReplicaStore {
     ) -> Self {
         let version = SetVersion { boot_epoch, number: 0 };
         let scope = SyncScope { host, ..SyncScope::default() };
-        let (sets, signed_records, oversized_sets, decoded, own_set_changed, any_set_changed) =
+        let (sets, signed_records, oversized_sets, decoded_cache, own_set_changed, any_set_changed) =
             Default::default();
         let state = StoreState { signer, version, sets, signed_records, scope, oversized_sets };
-        Self { trust, state: RefCell::new(state), decoded, own_set_changed, any_set_changed }
+        Self { trust, state: RefCell::new(state), decoded_cache, own_set_changed, any_set_changed }
     }
 
     /// Publishes the local records. Returns the hosts whose record sets became valid or invalid because this host's networks changed.
     pub(crate) fn publish(&self, records: impl Into<Rc<LocalRecords>>) -> BTreeSet<HostId> {
         let mut state = self.state.borrow_mut();
-        let previous = std::mem::replace(&mut state.scope.local, records.into());
+        let previous = std::mem::replace(&mut state.scope.local_records, records.into());
         let mut changed_hosts = BTreeSet::new();
-        if previous.networks != state.scope.local.networks {
+        if previous.networks != state.scope.local_records.networks {
             changed_hosts = state.update_active_sets();
             self.wake_long_polls();
         }
@@ -177,7 +177,7 @@ impl ReplicaStore {
         let mut changed_hosts = state.update_active_sets();
         drop(state);
         // Also reports hosts whose records are incomplete, since they may have left the network whose records are missing.
-        for (host, _) in self.decoded.borrow().iter().filter(|(_, set)| set.is_partial) {
+        for (host, _) in self.decoded_cache.borrow().iter().filter(|(_, set)| set.is_partial) {
             changed_hosts.insert(*host);
         }
         self.wake_long_polls();
@@ -188,8 +188,8 @@ impl ReplicaStore {
     pub(crate) fn set_dead(&self, host: HostId, is_dead: bool) {
         let StoreState { scope, sets, version, .. } = &mut *self.state.borrow_mut();
         if is_dead {
-            scope.dead.insert(host);
-        } else if scope.dead.remove(&host) {
+            scope.dead_hosts.insert(host);
+        } else if scope.dead_hosts.remove(&host) {
             version.number += 1;
             // These sets were not relayed while their host was dead, so their history is reset to have them sent in full.
             for (_, stored) in sets.range_mut(set_ids_of(host)) {
@@ -201,7 +201,7 @@ impl ReplicaStore {
 
     /// The records in a host's currently valid record sets. Only records that changed since the last call are decoded.
     pub(crate) fn records_of(&self, host: HostId) -> RemoteRecords {
-        let (state, mut decoded) = (self.state.borrow(), self.decoded.borrow_mut());
+        let (state, mut decoded) = (self.state.borrow(), self.decoded_cache.borrow_mut());
         let DecodedRecords { sets: old_sets, mut records, .. } =
             decoded.remove(&host).unwrap_or_default();
         let sets = state.sets_of(host).filter(|(_, stored)| stored.is_active);
@@ -214,7 +214,7 @@ impl ReplicaStore {
         }
         let is_awaited =
             |source| state.scope.shares_network(source) && !state.sets.contains_key(&source);
-        let networks = state.scope.local.networks.iter().copied();
+        let networks = state.scope.local_records.networks.iter().copied();
         let awaited: BTreeSet<_> =
             networks.filter(|&vni| is_awaited(RecordSetId { host, vni })).collect();
         let is_partial = !awaited.is_empty();
@@ -231,7 +231,7 @@ impl ReplicaStore {
         requester: HostId,
         request: &SyncRequest,
     ) -> Option<SyncResponse> {
-        let changed = if request.wants_relayed_sets() {
+        let notifier = if request.wants_relayed_sets() {
             &self.any_set_changed
         } else {
             &self.own_set_changed
@@ -239,7 +239,7 @@ impl ReplicaStore {
         let wait_for_response = async {
             loop {
                 // The `Notified` future is created before the store is checked, so that no notification is missed.
-                let changed = changed.notified();
+                let changed = notifier.notified();
                 if let Some(response) = self.respond(requester, request) {
                     return response;
                 }
@@ -298,7 +298,7 @@ impl SyncRequest {
 
 impl SyncScope {
     /// Whether a record set is valid: its host shares the network with this host, and has not left it since signing the set.
-    fn is_current(&self, source: RecordSetId, epoch: u64) -> bool {
+    fn is_valid_set(&self, source: RecordSetId, epoch: u64) -> bool {
         self.shares_network(source) && epoch >= self.epochs.of(source.host, source.vni)
     }
 
@@ -310,7 +310,7 @@ impl SyncScope {
             None => peers.values().any(|hosts| hosts.contains(&host)),
         };
         let has_host = host == self.host || self.peers.as_ref().is_none_or(has_host);
-        self.local.networks.contains(&vni) && has_host
+        self.local_records.networks.contains(&vni) && has_host
     }
 
     fn may_receive(&self, host: HostId, vni: u32) -> bool {
@@ -334,7 +334,7 @@ impl StoreState {
         let next_number = self.version.number + 1;
         let mut hosts = BTreeSet::new();
         self.sets.retain(|source, stored| {
-            let is_active = self.scope.is_current(*source, stored.epoch);
+            let is_active = self.scope.is_valid_set(*source, stored.epoch);
             if is_active != std::mem::replace(&mut stored.is_active, is_active) {
                 hosts.insert(source.host);
                 stored.updated_at = Instant::now();
@@ -364,7 +364,7 @@ impl StoreState {
                 set.sign_changes(source, next_version, items, &self.signer, self.scope.epochs.own)?;
             sets.extend(set.map(|set| (source, set)));
         }
-        self.signed_records = self.scope.local.records.clone();
+        self.signed_records = self.scope.local_records.records.clone();
         for (source, set) in sets {
             self.version = next_version;
             self.insert_set(source, set);
@@ -374,7 +374,7 @@ impl StoreState {
 
     /// For each local record set, the changes that are not signed yet. Every set has an entry, which may be empty.
     fn pending_changes(&self) -> Result<BTreeMap<u32, EncodedRecords>, SetError> {
-        let LocalRecords { records, networks } = &*self.scope.local;
+        let LocalRecords { records, networks } = &*self.scope.local_records;
         let existing: BTreeSet<_> =
             self.sets_of(self.scope.host).map(|(source, _)| source.vni).collect();
         let mut pending: BTreeMap<_, _> =
@@ -394,12 +394,12 @@ impl StoreState {
 
     /// Stores a new version of a set, at the store's current version.
     fn insert_set(&mut self, source: RecordSetId, set: RecordSet) {
-        let (size, epoch, updated_at) = (set.size(), set.epoch(), Instant::now());
-        let is_active = self.scope.is_current(source, epoch);
+        let (size, epoch, updated_at) = (set.size_bytes(), set.epoch(), Instant::now());
+        let is_active = self.scope.is_valid_set(source, epoch);
         // An inactive set was not relayed, so its version history is dropped.
-        let active = self.sets.remove(&source).filter(|stored| stored.is_active);
-        let mut history = active.map(|stored| stored.history).unwrap_or_default();
-        history.truncate(VERSION_HISTORY - 1);
+        let active_set = self.sets.remove(&source).filter(|stored| stored.is_active);
+        let mut history = active_set.map(|stored| stored.history).unwrap_or_default();
+        history.truncate(MAX_HISTORY_LEN - 1);
         history.push_front((self.version.number, set.version));
         self.sets.insert(source, StoredSet { set, size, epoch, history, is_active, updated_at });
     }
@@ -421,7 +421,7 @@ impl StoreState {
             let is_relayed = query.scope == RecordScope::All
                 && source.host != requester
                 && stored.is_active
-                && !self.scope.dead.contains(&source.host);
+                && !self.scope.dead_hosts.contains(&source.host);
             let is_requested = is_relayed || source.host == local_host;
             let known_version = match known {
                 Some(known) => stored.version_at(known.number),
@@ -436,7 +436,7 @@ impl StoreState {
                 break;
             }
             let delta = stored.set.delta_since(*source, known_version);
-            bytes += delta.size();
+            bytes += delta.wire_bytes();
             response.sets.push(delta);
         }
         (!response.sets.is_empty()).then_some(response)
@@ -446,25 +446,25 @@ impl StoreState {
     fn apply_delta(&mut self, trust: &ClusterTrust, delta: SetDelta) -> Result<bool, SetError> {
         let (source, empty_set) = (delta.source, RecordSet::default());
         let old_set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
-        let is_subscribed = self.scope.local.networks.contains(&source.vni);
+        let is_subscribed = self.scope.local_records.networks.contains(&source.vni);
         if source.host == self.scope.host || !is_subscribed || old_set.version >= delta.version {
             return Ok(false);
         }
         let set = old_set.apply_delta(delta, trust, since_epoch())?;
-        let is_active = self.scope.is_current(source, set.epoch());
+        let is_active = self.scope.is_valid_set(source, set.epoch());
         if !is_active {
             self.sets.retain(|_, stored| stored.is_retained());
         }
-        let size = |(key, stored): (&RecordSetId, &StoredSet)| {
+        let other_set_bytes = |(key, stored): (&RecordSetId, &StoredSet)| {
             if *key == source { 0 } else { stored.size }
         };
         let other_bytes: usize = if is_active {
-            self.sets_of(source.host).map(size).sum()
+            self.sets_of(source.host).map(other_set_bytes).sum()
         } else {
             // Sets whose hosts are not known to be in the network share one size limit, equal to that of a single host.
-            self.sets.iter().filter(|(_, stored)| !stored.is_active).map(size).sum()
+            self.sets.iter().filter(|(_, stored)| !stored.is_active).map(other_set_bytes).sum()
         };
-        if other_bytes + set.size() > MAX_BYTES_PER_HOST {
+        if other_bytes + set.size_bytes() > MAX_BYTES_PER_HOST {
             self.oversized_sets.extend(is_active.then_some(source));
             return Err(SetError::TooLarge);
         }

@@ -228,7 +228,7 @@ impl RecordSet {
     }
 
     /// An upper bound of the set's memory, in bytes.
-    pub(crate) fn size(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.leaves.values().map(|leaf| leaf.size).sum()
     }
 
@@ -266,7 +266,7 @@ impl RecordSet {
         };
         let text = serde_json::to_vec(&entries.iter().collect::<Vec<_>>())?;
         let (digest, size) =
-            (digest(&SHA256, &text).as_ref().to_vec(), LEAF_OVERHEAD + size(&text));
+            (digest(&SHA256, &text).as_ref().to_vec(), LEAF_OVERHEAD + parsed_bytes(&text));
         let tombstones = entries.values().filter(|entry| entry.item.is_none()).count();
         self.leaves.insert(index, Arc::new(Leaf { entries, digest, changed_in, tombstones, size }));
         Ok(())
@@ -300,12 +300,12 @@ impl Entry {
 
 impl SetDelta {
     /// An upper bound of the records' size on the wire, in bytes.
-    pub(crate) fn size(&self) -> usize {
+    pub(crate) fn wire_bytes(&self) -> usize {
         // JSON escaping can expand each byte of a key to six.
-        let size = |(key, entry): (&String, &Entry)| {
+        let entry_bytes = |(key, entry): (&String, &Entry)| {
             6 * key.len() + JSON_VALUE_OVERHEAD + entry.text().map_or(0, str::len)
         };
-        self.entries.iter().map(size).sum()
+        self.entries.iter().map(entry_bytes).sum()
     }
 }
 
@@ -314,7 +314,7 @@ fn leaf_index(key: &str) -> u8 {
 }
 
 /// An upper bound of the memory that JSON text takes once it is parsed, in bytes.
-fn size(text: &[u8]) -> usize {
+fn parsed_bytes(text: &[u8]) -> usize {
     let value_count = text.iter().filter(|byte| b",[{".contains(byte)).count();
     text.len() + JSON_VALUE_OVERHEAD * (1 + value_count)
 }

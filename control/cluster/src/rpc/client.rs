@@ -30,7 +30,7 @@ pub(crate) struct RpcClient {
     tls: Arc<ClientConfig>,
     connection: Option<SendRequest<Full<Bytes>>>,
     /// Whether `connection` was just opened and has not carried a request yet.
-    is_unused: bool,
+    is_fresh: bool,
     keepalive: Option<Duration>,
     /// The timeout of the TCP handshake.
     pub(super) handshake_timeout: Duration,
@@ -39,11 +39,11 @@ pub(crate) struct RpcClient {
 impl RpcClient {
     pub(crate) fn new(to: SocketAddr, tls: Arc<ClientConfig>) -> Self {
         let handshake_timeout = CONNECT_TIMEOUT;
-        Self { to, tls, connection: None, is_unused: false, keepalive: None, handshake_timeout }
+        Self { to, tls, connection: None, is_fresh: false, keepalive: None, handshake_timeout }
     }
 
     /// Enables TCP keepalive: probes start after `idle_time` without traffic, and the connection fails after twice that time.
-    pub(crate) fn keepalive(self, idle_time: Duration) -> Self {
+    pub(crate) fn with_keepalive(self, idle_time: Duration) -> Self {
         Self { keepalive: Some(idle_time), ..self }
     }
 
@@ -61,7 +61,7 @@ impl RpcClient {
 
     /// Opens the connection ahead of a request, so that the caller can tell a connect error from an error after the request was sent.
     pub(crate) async fn open(&mut self) -> Result<(), RpcError> {
-        (self.connection, self.is_unused) = (Some(self.connect_in_time().await?), true);
+        (self.connection, self.is_fresh) = (Some(self.connect_in_time().await?), true);
         Ok(())
     }
 
@@ -72,12 +72,12 @@ impl RpcClient {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
-        let is_unused = std::mem::take(&mut self.is_unused);
+        let is_fresh = std::mem::take(&mut self.is_fresh);
         let body = Full::new(Bytes::from(serde_json::to_vec(body)?));
         let request = Request::post(path).header(HOST, "heddle").body(body);
         let request = request.map_err(RpcError::refused)?;
         let is_usable = |connection: &SendRequest<_>| {
-            connection.is_ready() || is_unused && !connection.is_closed()
+            connection.is_ready() || is_fresh && !connection.is_closed()
         };
         let mut connection = match self.connection.take().filter(is_usable) {
             Some(connection) => connection,
@@ -109,7 +109,7 @@ impl RpcClient {
         let stream = stream.map_err(|_| RpcError::Silent(self.to))?.map_err(unreachable)?;
         stream.set_nodelay(true).map_err(unreachable)?;
         if let Some(idle_time) = self.keepalive {
-            keep_alive(&stream, idle_time).map_err(unreachable)?;
+            enable_keepalive(&stream, idle_time).map_err(unreachable)?;
         }
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let stream = connector.connect(ServerName::from(self.to.ip()), stream).await;
@@ -130,7 +130,7 @@ impl RpcClient {
 }
 
 /// Enables TCP keepalive: a host that has lost its address or power cannot close its connections.
-fn keep_alive(stream: &TcpStream, idle_time: Duration) -> io::Result<()> {
+fn enable_keepalive(stream: &TcpStream, idle_time: Duration) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, idle_time)?;
     sockopt::set_tcp_keepintvl(stream, idle_time / 3)?;

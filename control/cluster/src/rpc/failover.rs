@@ -102,15 +102,15 @@ pub(crate) async fn try_each_manager<T>(
                     // A seed address without a port is tried on two ports, one of which is closed. That connect error must not replace a
                     // more informative one.
                     let is_port_closed = matches!(failure, RpcError::Unreachable(..));
-                    if is_port_closed || failure.is_rejection() {
+                    if is_port_closed || failure.is_cert_rejection() {
                         unusable.insert(to);
                     } else {
                         unusable.remove(&to);
                     }
-                    if !(is_port_closed && last_error.is_rejection()) {
+                    if !(is_port_closed && last_error.is_cert_rejection()) {
                         last_error = failure;
                     }
-                    if last_error.is_rejection()
+                    if last_error.is_cert_rejection()
                         && managers.borrow().iter().all(|address| unusable.contains(address))
                     {
                         return None;

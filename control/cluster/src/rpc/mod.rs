@@ -75,7 +75,7 @@ impl RpcError {
     }
 
     /// Whether this host has rejected the other one's certificate, which a retry does not change.
-    pub(crate) fn is_rejection(&self) -> bool {
+    pub(crate) fn is_cert_rejection(&self) -> bool {
         matches!(self, Self::Worker(_) | Self::Untrusted(..))
     }
 
@@ -87,7 +87,7 @@ impl RpcError {
     /// Whether a retry, later or with another manager, may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         let is_network_fault = matches!(self, Self::Unreachable(..) | Self::Silent(_));
-        is_network_fault || self.is_rejection() || self.may_have_arrived()
+        is_network_fault || self.is_cert_rejection() || self.may_have_arrived()
     }
 }
 

@@ -12,7 +12,7 @@ use redb::StorageBackend;
 use crate::raft::types::Random;
 
 /// The unit of atomic writes, in bytes.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 /// The upper bound on the number of writes that still succeed once the disk starts to fill up.
 const MAX_WRITES_UNTIL_FULL: u32 = 12;
 
@@ -26,7 +26,7 @@ struct DiskContent {
     current: Vec<u8>,
     /// The large file as it would survive a power loss.
     synced: Vec<u8>,
-    unsynced: Vec<Change>,
+    unsynced_changes: Vec<Change>,
     small_files: SmallFiles,
     /// A snapshot of the small files from before each directory change that is not synced yet.
     old_versions: Vec<SmallFiles>,
@@ -61,10 +61,10 @@ impl Disk {
     pub(super) fn lose_power(&self) -> Self {
         let mut content = self.content();
         let mut file = std::mem::take(&mut content.synced);
-        for change in std::mem::take(&mut content.unsynced) {
+        for change in std::mem::take(&mut content.unsynced_changes) {
             match change {
                 Change::Bytes(offset, bytes) => {
-                    let sectors = (offset..).step_by(SECTOR).zip(bytes.chunks(SECTOR));
+                    let sectors = (offset..).step_by(SECTOR_BYTES).zip(bytes.chunks(SECTOR_BYTES));
                     for (offset, sector) in sectors.filter(|_| Random.r#gen()) {
                         Change::Bytes(offset, sector.to_vec()).apply(&mut file);
                     }
@@ -92,7 +92,7 @@ impl Disk {
     }
 
     /// Makes the disk full after a few more writes, or frees its space.
-    pub(super) fn fill(&self, is_full: bool) {
+    pub(super) fn set_full(&self, is_full: bool) {
         self.content().writes_left = is_full.then(|| Random.gen_range(0..MAX_WRITES_UNTIL_FULL));
     }
 
@@ -113,10 +113,10 @@ impl Disk {
         Ok(content)
     }
 
-    fn change(&self, change: Change) -> Result<(), Error> {
+    fn apply_change(&self, change: Change) -> Result<(), Error> {
         let mut content = self.lock_for_write()?;
         change.apply(&mut content.current);
-        content.unsynced.push(change);
+        content.unsynced_changes.push(change);
         Ok(())
     }
 
@@ -128,7 +128,7 @@ impl Disk {
     }
 }
 
-fn index(offset: u64) -> usize {
+fn to_index(offset: u64) -> usize {
     usize::try_from(offset).unwrap()
 }
 
@@ -138,24 +138,24 @@ impl StorageBackend for Disk {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Error> {
-        let (content, offset) = (self.content(), index(offset));
+        let (content, offset) = (self.content(), to_index(offset));
         let bytes = content.current.get(offset..offset + out.len());
         out.copy_from_slice(bytes.ok_or_else(|| Error::from(ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
     fn set_len(&self, length: u64) -> Result<(), Error> {
-        self.change(Change::Length(index(length)))
+        self.apply_change(Change::Length(to_index(length)))
     }
 
     fn sync_data(&self) -> Result<(), Error> {
-        let DiskContent { synced, unsynced, .. } = &mut *self.content();
-        unsynced.drain(..).for_each(|change| change.apply(synced));
+        let DiskContent { synced, unsynced_changes, .. } = &mut *self.content();
+        unsynced_changes.drain(..).for_each(|change| change.apply(synced));
         Ok(())
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
-        self.change(Change::Bytes(index(offset), bytes.to_vec()))
+        self.apply_change(Change::Bytes(to_index(offset), bytes.to_vec()))
     }
 }
 

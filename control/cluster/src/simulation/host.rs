@@ -19,7 +19,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::world::World;
-use super::{FAULT_PERIOD, MANAGERS, NETWORKS, REPLY_TIMEOUT, member};
+use super::{FAULT_PERIOD, MANAGER_COUNT, NETWORKS, REPLY_TIMEOUT, member};
 use crate::ipam::allocator::{AllocRequest, Grant, NetworkDefinition, SubnetRequest};
 use crate::ipam_client::client::{AllocClient, AllocTransport, GrantError, Operation};
 use crate::ipam_client::grants::GrantStore;
@@ -66,7 +66,7 @@ impl Host {
             }
             sleep(uptime).await;
             self.world.prepare_crash(self.id).await;
-            self.world.kill(self.id);
+            self.world.crash_disk(self.id);
             daemon.abort();
             let result = daemon.await;
             assert!(result.is_err_and(|error| error.is_cancelled()), "{} has failed", self.id);
@@ -87,7 +87,7 @@ impl Host {
             let Ok(store) = store.inspect_err(check) else { continue };
             let (requests, receiver) = unbounded_channel();
             let daemon = Daemon::new(self.clone(), store, &grants, requests);
-            let mut managers: Vec<_> = (1..=MANAGERS).map(|id| member(id).address).collect();
+            let mut managers: Vec<_> = (1..=MANAGER_COUNT).map(|id| member(id).address).collect();
             managers.shuffle(&mut Random);
             let transport =
                 SimulatedTransport { host: self.clone(), managers: watch::Sender::new(managers) };
@@ -115,7 +115,7 @@ struct Daemon {
 impl Daemon {
     fn new(host: Host, store: Store, grants: &GrantStore, ops: UnboundedSender<Operation>) -> Self {
         let leases = store.load().expect("what was synced is there").leases;
-        host.world.checker.borrow_mut().start(host.id, grants, &leases);
+        host.world.checker.borrow_mut().check_restart(host.id, grants, &leases);
         let mut ipam = Ipam::restore(ipam::QUARANTINE, leases, host.world.elapsed());
         for network in host.view_cache.borrow().networks.values() {
             ipam.set_network(&network_config(network));
@@ -129,12 +129,12 @@ impl Daemon {
     async fn run_with_faults(self) -> bool {
         tokio::join!(self.run_workload(), self.maintain_pool());
         let Host { id, world, .. } = &self.host;
-        let mut is_settled = false;
+        let mut is_drained = false;
         while !self.has_failed.get() {
             // Operations are applied in order, so the reply to this request proves that all earlier ones are complete.
-            is_settled = is_settled
+            is_drained = is_drained
                 || self.request_grant(AllocRequest::Attend { networks: [].into() }).await.is_ok();
-            if is_settled && world.grants_of(*id) == Some(sorted(self.held.borrow().clone())) {
+            if is_drained && world.grants_of(*id) == Some(sorted(self.held.borrow().clone())) {
                 return true;
             }
             sleep(POOL_REFILL_INTERVAL).await;
@@ -148,7 +148,7 @@ impl Daemon {
 
     async fn run_workload(&self) {
         while !self.should_stop() {
-            if let Some(op) = self.random_step().await {
+            if let Some(op) = self.random_action().await {
                 let _ = self.request_grant(op).await;
             }
             sleep(Duration::from_millis(Random.gen_range(0..500))).await;
@@ -156,7 +156,7 @@ impl Daemon {
     }
 
     /// Starts or stops a container, removes a network, or returns a request to send.
-    async fn random_step(&self) -> Option<AllocRequest> {
+    async fn random_action(&self) -> Option<AllocRequest> {
         let name = NETWORKS.choose(&mut Random)?.to_string();
         let (protocol, service) = (6, "web".to_owned());
         match Random.gen_range(0..20) {
@@ -166,10 +166,10 @@ impl Daemon {
                 let (vni, settings) = (None, String::new());
                 return Some(AllocRequest::CreateNetwork { name, subnets, vni, settings });
             }
-            1 => self.remove(name).await,
-            2 => self.start("db", Some([10, 0, 9, Random.gen_range(0..64)].into())).await,
-            3..=9 => self.start(&name, None).await,
-            10..=16 => self.stop(),
+            1 => self.remove_network(name).await,
+            2 => self.start_container("db", Some([10, 0, 9, Random.gen_range(0..64)].into())).await,
+            3..=9 => self.start_container(&name, None).await,
+            10..=16 => self.stop_container(),
             17 => {
                 let port = Random.r#gen::<bool>().then(|| Random.gen_range(8_000..8_003));
                 return Some(publish(port, "web", "web"));
@@ -217,8 +217,8 @@ impl Daemon {
                 manager.machine.view().networks.iter().any(|network| network.name == *name)
             };
             let Host { id, world, .. } = &self.host;
-            let is_kept = world.converged_manager().is_none_or(has_network);
-            assert!(is_kept, "{id} has containers in {name}, which is gone");
+            let must_keep = world.converged_manager().is_none_or(has_network);
+            assert!(must_keep, "{id} has containers in {name}, which is gone");
             return;
         }
         *cached = new;
@@ -262,7 +262,7 @@ impl Daemon {
         self.ipam.borrow_mut().choose_from(assignable_blocks);
     }
 
-    async fn start(&self, network: &str, requested: Option<IpAddr>) {
+    async fn start_container(&self, network: &str, requested: Option<IpAddr>) {
         let static_addresses: Vec<_> = requested.into_iter().collect();
         for _ in 0..MAX_REQUESTS_PER_CONTAINER {
             self.update_assignable_blocks();
@@ -296,7 +296,7 @@ impl Daemon {
     }
 
     /// Releases a network's blocks and requests its removal, unless it has local containers.
-    async fn remove(&self, name: String) {
+    async fn remove_network(&self, name: String) {
         if has_containers(&self.ipam.borrow(), &name) {
             return;
         }
@@ -308,11 +308,11 @@ impl Daemon {
         let _ = self.request_grant(AllocRequest::RemoveNetwork { name }).await;
     }
 
-    fn stop(&self) {
+    fn stop_container(&self) {
         let mut ipam = self.ipam.borrow().clone();
-        let held: Vec<_> =
+        let active_leases: Vec<_> =
             ipam.leases().filter(|(.., lease)| lease.rests_until.is_none()).collect();
-        let Some((network, address, lease)) = held.choose(&mut Random) else { return };
+        let Some((network, address, lease)) = active_leases.choose(&mut Random) else { return };
         let (network, owner) = (network.to_string(), lease.owner.clone());
         let record = ipam.release(&network, *address, &owner, self.host.world.elapsed()).unwrap();
         self.commit(ipam, record);
@@ -378,13 +378,13 @@ struct SimulatedTransport {
 impl SimulatedTransport {
     /// Submits a request to one manager, and returns its log index with the reply.
     async fn submit(&self, addr: SocketAddr, request: &Request) -> Result<(u64, Reply), RpcError> {
-        let to = (1..=MANAGERS).find(|id| member(*id).address == addr).map(HostId).unwrap();
+        let to = (1..=MANAGER_COUNT).find(|id| member(*id).address == addr).map(HostId).unwrap();
         let Host { id, world, .. } = &self.host;
-        let newest = world.checker.borrow().newest_index;
+        let newest_index = world.checker.borrow().newest_index;
         let submitted = world.submit((*id, to), RaftOperation::Serve(request.clone()));
         match timeout(REPLY_TIMEOUT, submitted).await {
             Ok(Ok(Ok((index, reply)))) => {
-                assert!(index > newest, "{index} is older than {newest}");
+                assert!(index > newest_index, "{index} is older than {newest_index}");
                 let mut checker = world.checker.borrow_mut();
                 checker.newest_index = checker.newest_index.max(index);
                 checker.history.replies.push((world.elapsed(), *id, index));

@@ -15,7 +15,7 @@ use crate::{AddressBlock, HeldGrants, HostId};
 pub(super) struct History {
     /// Each reply's time, host and log index.
     pub(super) replies: Vec<(Duration, HostId, u64)>,
-    pub(super) containers: usize,
+    pub(super) container_count: usize,
 }
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ pub(super) struct InvariantChecker {
 
 impl InvariantChecker {
     /// Checks that a restarted host has every container that it had committed.
-    pub(super) fn start(&mut self, id: HostId, grants: &GrantStore, leases: &[Record]) {
+    pub(super) fn check_restart(&mut self, id: HostId, grants: &GrantStore, leases: &[Record]) {
         self.grants.insert(id, grants.watch());
         let in_flight = self.in_flight.remove(&id).map(|record| (record.network, record.address));
         let mut expected: BTreeMap<_, _> =
@@ -71,7 +71,7 @@ impl InvariantChecker {
             assert!(now - time >= QUARANTINE, "{address} was used at {time:?}");
         }
         assert_eq!(self.containers.insert(key, container), None);
-        self.history.containers += 1;
+        self.history.container_count += 1;
         self.check();
     }
 
@@ -96,7 +96,7 @@ impl InvariantChecker {
         }
     }
 
-    pub(super) fn held_by(&self, id: HostId) -> HeldGrants {
+    pub(super) fn grants_of(&self, id: HostId) -> HeldGrants {
         self.grants[&id].borrow().clone()
     }
 }

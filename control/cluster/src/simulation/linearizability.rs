@@ -67,13 +67,13 @@ impl Calls {
         let Reply::Done { serial, answers } = reply else { return };
         let (end, are_clocks_synced) = (self.now(world), world.clock_offsets.borrow().is_empty());
         let key = (request.session.start, *serial);
-        let review = answers.iter().find_map(|answer| match answer {
+        let listed_grants = answers.iter().find_map(|answer| match answer {
             Ok(Grant::All(held)) => Some(held),
             _ => None,
         });
         let host_calls = self.calls.iter_mut().filter(|call| call.host == request.host);
         for call in host_calls.filter(|call| matches!(call.outcome, Outcome::Pending)) {
-            call.outcome = match review {
+            call.outcome = match listed_grants {
                 _ if call.key == key => Outcome::Answers(index, answers.clone()),
                 Some(held) => Outcome::Review(held.clone()),
                 None => panic!("{call:?} is open, and {request:?} is answered"),
@@ -96,7 +96,7 @@ struct Search<'a> {
     /// The memoized dead ends: the applied calls, and the resulting model.
     dead_ends: HashSet<(Vec<bool>, Model)>,
     /// For failure reports: the length of the longest partial linearization so far, and the calls that could have come next.
-    longest: (usize, Vec<usize>),
+    longest_prefix: (usize, Vec<usize>),
 }
 
 /// Finds a linearization, or returns the candidates at the end of the longest partial one.
@@ -108,11 +108,11 @@ fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
         _ => u64::MAX,
     });
     let mut search =
-        Search { calls, search_order, dead_ends: HashSet::new(), longest: (0, Vec::new()) };
+        Search { calls, search_order, dead_ends: HashSet::new(), longest_prefix: (0, Vec::new()) };
     if search.try_linearize(&mut vec![false; calls.len()], &Model::default(), Duration::ZERO) {
         return Ok(());
     }
-    Err(search.longest.1.iter().map(|&call| calls[call].clone()).collect())
+    Err(search.longest_prefix.1.iter().map(|&call| calls[call].clone()).collect())
 }
 
 impl Search<'_> {
@@ -130,13 +130,13 @@ impl Search<'_> {
         {
             return false;
         }
-        let is_next = |&call: &usize| {
+        let may_be_next = |&call: &usize| {
             !applied[call] && calls[call].begin < earliest_end && calls[call].end > latest
         };
-        let candidates: Vec<_> = self.search_order.iter().copied().filter(is_next).collect();
-        let count = applied.iter().filter(|applied| **applied).count();
-        if count >= self.longest.0 {
-            self.longest = (count, candidates.clone());
+        let candidates: Vec<_> = self.search_order.iter().copied().filter(may_be_next).collect();
+        let applied_count = applied.iter().filter(|applied| **applied).count();
+        if applied_count >= self.longest_prefix.0 {
+            self.longest_prefix = (applied_count, candidates.clone());
         }
         for call in candidates {
             let mut new_model = model.clone();
@@ -163,7 +163,7 @@ impl Call {
             Outcome::Answers(_, answers) => {
                 let mut results = self.ops.iter().zip(answers);
                 results.all(|(op, answer)| match answer {
-                    Ok(grant) => model.grant(self, op, grant),
+                    Ok(grant) => model.apply_grant(self, op, grant),
                     Err(refusal) => model.is_valid_error(self, op, refusal),
                 })
             }
@@ -186,7 +186,7 @@ mod tests {
         Call { host, key: (host.0, begin.as_secs()), ops, begin, end, are_clocks_synced, outcome }
     }
 
-    fn answer(answer: Result<Grant, AllocError>) -> Outcome {
+    fn answered_with(answer: Result<Grant, AllocError>) -> Outcome {
         Outcome::Answers(0, vec![answer])
     }
 
@@ -199,12 +199,12 @@ mod tests {
     }
 
     fn port_granted() -> Outcome {
-        answer(Ok(super::super::port_grant(80)))
+        answered_with(Ok(super::super::port_grant(80)))
     }
 
     fn port_taken_by(by: u64) -> Outcome {
         let (service, host) = ("web".to_owned(), HostId(by));
-        answer(Err(AllocError::PortTaken { port: 80, service, host }))
+        answered_with(Err(AllocError::PortTaken { port: 80, service, host }))
     }
 
     #[test]
@@ -213,7 +213,7 @@ mod tests {
         assert!(linearize(&[grant.clone(), call(2, (1, 3), publish(), port_taken_by(1))]).is_ok());
         let second = call(2, (4, 5), publish(), port_granted());
         assert!(linearize(&[grant.clone(), second.clone()]).is_err());
-        let release = |time| call(1, time, unpublish(), answer(Ok(Grant::Done)));
+        let release = |time| call(1, time, unpublish(), answered_with(Ok(Grant::Done)));
         assert!(linearize(&[grant.clone(), second.clone(), release((3, 9))]).is_ok());
         // The release starts after the second grant has ended.
         assert!(linearize(&[grant, second, release((6, 9))]).is_err());

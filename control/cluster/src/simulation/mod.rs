@@ -36,8 +36,8 @@ use host::{Host, sorted};
 use invariants::History;
 use world::World;
 
-const MANAGERS: u64 = 5;
-const HOSTS: u64 = 7;
+const MANAGER_COUNT: u64 = 5;
+const WORKER_COUNT: u64 = 7;
 const FAULT_PERIOD: Duration = Duration::from_secs(20);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const NETWORKS: [&str; 3] = ["web", "db", "cache"];
@@ -48,7 +48,7 @@ fn port_grant(port: u16) -> Grant {
 
 /// Injects random faults during the fault period, and then repairs everything.
 async fn inject_faults(world: &Rc<World>) {
-    let random_manager = || HostId(Random.gen_range(1..=MANAGERS));
+    let random_manager = || HostId(Random.gen_range(1..=MANAGER_COUNT));
     while world.elapsed() < FAULT_PERIOD {
         sleep(Duration::from_millis(Random.gen_range(100..2_000))).await;
         match Random.gen_range(0..11) {
@@ -57,19 +57,19 @@ async fn inject_faults(world: &Rc<World>) {
                 world.prepare_crash(id).await;
                 world.crash(id);
             }
-            10 => world.fill(HostId(Random.gen_range(1..=MANAGERS + HOSTS))),
-            2..=4 => world.restore(),
+            10 => world.fill_disk(HostId(Random.gen_range(1..=MANAGER_COUNT + WORKER_COUNT))),
+            2..=4 => world.repair_hosts(),
             5 => {
-                let hosts = || (1..=MANAGERS + HOSTS).map(HostId);
+                let hosts = || (1..=MANAGER_COUNT + WORKER_COUNT).map(HostId);
                 let partitioned: Vec<_> = hosts().filter(|_| Random.gen_range(0..3) == 0).collect();
                 // Some partitions are one-way.
                 let is_two_way = Random.r#gen::<bool>();
                 let is_blocked = |(from, to): &(HostId, HostId)| {
-                    let is_inside = partitioned.contains(from);
-                    is_inside != partitioned.contains(to) && (is_two_way || is_inside)
+                    let is_partitioned = partitioned.contains(from);
+                    is_partitioned != partitioned.contains(to) && (is_two_way || is_partitioned)
                 };
                 let links = hosts().flat_map(|from| hosts().map(move |to| (from, to)));
-                world.cut(links.filter(is_blocked));
+                world.block_paths(links.filter(is_blocked));
             }
             6 => {
                 world.loss_per_mille.set(Random.gen_range(0..300));
@@ -92,10 +92,10 @@ async fn inject_faults(world: &Rc<World>) {
             }
         }
     }
-    world.cut([]);
+    world.block_paths([]);
     world.loss_per_mille.set(0);
     world.duplicates_per_mille.set(0);
-    world.restore();
+    world.repair_hosts();
 }
 
 fn member(number: u64) -> Member {
@@ -109,7 +109,7 @@ async fn init_cluster(world: &Rc<World>) {
     let init = Change::Found { authority, member: member(1), secrets };
     let manager = world.manager(leader).unwrap();
     manager.initialize(member(1).address, init).await.unwrap();
-    for number in 2..=MANAGERS {
+    for number in 2..=MANAGER_COUNT {
         let admit = RaftOperation::Change(Change::Admit(member(number)));
         world.submit((leader, leader), admit).await.unwrap().unwrap();
     }
@@ -129,23 +129,23 @@ fn simulate(seed: u64) -> History {
             })
         };
         let managers: Vec<JoinHandle<()>> =
-            (1..=MANAGERS).map(HostId).map(reconcile_role).collect();
-        let ids = || (MANAGERS + 1..=MANAGERS + HOSTS).map(HostId);
+            (1..=MANAGER_COUNT).map(HostId).map(reconcile_role).collect();
+        let ids = || (MANAGER_COUNT + 1..=MANAGER_COUNT + WORKER_COUNT).map(HostId);
         let host = |id| Host { id, world: Rc::clone(&world), view_cache: Rc::default() };
         let hosts: Vec<_> = ids().map(|id| spawn_local(host(id).run_with_faults())).collect();
         inject_faults(&world).await;
-        let end = async {
+        let convergence = async {
             for host in hosts {
                 host.await.unwrap();
             }
             let has_converged =
-                |id| world.grants_of(id) == Some(sorted(world.checker.borrow().held_by(id)));
+                |id| world.grants_of(id) == Some(sorted(world.checker.borrow().grants_of(id)));
             while !ids().all(has_converged) {
                 sleep(Duration::from_millis(100)).await;
             }
         };
-        let end = timeout(Duration::from_secs(300), end).await;
-        end.expect("all requests complete, and managers and hosts converge");
+        let outcome = timeout(Duration::from_secs(300), convergence).await;
+        outcome.expect("all requests complete, and managers and hosts converge");
         assert!(!managers.iter().any(JoinHandle::is_finished), "a manager has failed");
         world.calls.borrow().check();
         world.checker.take().history
@@ -155,8 +155,8 @@ fn simulate(seed: u64) -> History {
 /// The half-open range in `HEDDLE_SEEDS`, such as `67..68`, or else `count` seeds. `HEDDLE_FEW_SEEDS`
 /// reduces that count to a fifth.
 pub(crate) fn seeds(count: u64) -> Range<u64> {
-    let is_short = std::env::var_os("HEDDLE_FEW_SEEDS").is_some();
-    let count = if is_short { count.div_ceil(5) } else { count };
+    let has_few_seeds = std::env::var_os("HEDDLE_FEW_SEEDS").is_some();
+    let count = if has_few_seeds { count.div_ceil(5) } else { count };
     let Ok(text) = std::env::var("HEDDLE_SEEDS") else { return 0..count };
     let (first, end) = text.split_once("..").expect("HEDDLE_SEEDS is FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()
@@ -186,7 +186,7 @@ fn allocations_stay_unique_and_linearizable_under_faults() {
     for_each_seed(&seeds, |seed| {
         let history = simulate(seed);
         replies.fetch_add(history.replies.len(), Ordering::Relaxed);
-        containers.fetch_add(history.containers, Ordering::Relaxed);
+        containers.fetch_add(history.container_count, Ordering::Relaxed);
     });
     let (count, replies, containers) =
         (seeds.count(), replies.into_inner(), containers.into_inner());
@@ -199,7 +199,7 @@ fn with_voters(seed: u64, scenario: impl AsyncFnOnce(&World)) {
     run_seeded(seed, async {
         let world = Rc::new(World::default());
         init_cluster(&world).await;
-        for id in (2..=MANAGERS).map(HostId) {
+        for id in (2..=MANAGER_COUNT).map(HostId) {
             world.start(id).await;
         }
         sleep(Duration::from_millis(20_000 + Random.gen_range(0..1_000))).await;
@@ -229,15 +229,15 @@ fn a_new_leader_is_elected_within_three_simulated_seconds() {
 fn packet_loss_and_an_isolated_raft_follower_cause_no_election() {
     for_each_seed(&seeds(20), |seed| {
         with_voters(seed, async |world| {
-            let initial = leader_and_term(world, HostId(2));
-            let managers = (1..=MANAGERS).map(HostId);
-            world.cut(managers.flat_map(|other| [(HostId(2), other), (other, HostId(2))]));
+            let initial_leader = leader_and_term(world, HostId(2));
+            let managers = (1..=MANAGER_COUNT).map(HostId);
+            world.block_paths(managers.flat_map(|other| [(HostId(2), other), (other, HostId(2))]));
             sleep(Duration::from_secs(8)).await;
-            world.cut([]);
+            world.block_paths([]);
             sleep(Duration::from_secs(3)).await;
             world.loss_per_mille.set(20);
             sleep(Duration::from_secs(60)).await;
-            assert_eq!(leader_and_term(world, HostId(2)), initial);
+            assert_eq!(leader_and_term(world, HostId(2)), initial_leader);
         });
     });
 }

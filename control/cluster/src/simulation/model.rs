@@ -43,7 +43,7 @@ struct Block {
 
 impl Model {
     /// Applies a grant, and returns whether it is allowed.
-    pub(super) fn grant(&mut self, call: &Call, op: &AllocRequest, grant: &Grant) -> bool {
+    pub(super) fn apply_grant(&mut self, call: &Call, op: &AllocRequest, grant: &Grant) -> bool {
         let host = call.host;
         match (op, grant) {
             (Review, Grant::All(reported)) => {
@@ -62,18 +62,18 @@ impl Model {
             }
             (Lease { network, .. }, Grant::Addresses { network: name, first, last }) => {
                 let entry = self.networks.get_mut(network).filter(|_| network == name);
-                entry.is_some_and(|entry| entry.take((*first, *last), call))
+                entry.is_some_and(|entry| entry.allocate((*first, *last), call))
             }
             (Claim { network, address }, Grant::Addresses { network: name, first, last }) => {
                 let Some(entry) = self.networks.get_mut(network) else { return false };
                 // The address may be in a larger block that the host holds or has just released.
-                let is_own =
+                let is_own_block =
                     entry.blocks.get(first).is_some_and(|b| b.last == *last && b.host == host);
-                if is_own {
+                if is_own_block {
                     entry.blocks.remove(first);
                 }
-                let is_valid = (first..=last).contains(&address) && (is_own || first == last);
-                network == name && is_valid && entry.take((*first, *last), call)
+                let is_valid = (first..=last).contains(&address) && (is_own_block || first == last);
+                network == name && is_valid && entry.allocate((*first, *last), call)
             }
             (Return { network, first }, Grant::Done) => {
                 self.networks.get_mut(network).is_some_and(|entry| entry.release(*first, call))
@@ -117,8 +117,8 @@ impl Model {
                 let Some((first, block)) = network.block_of(*address) else {
                     return network.definition.is_none();
                 };
-                let is_part = block.is_held() && first != block.last;
-                block.host == *host && (*host != call.host || is_part)
+                let is_multi_address = block.is_held() && first != block.last;
+                block.host == *host && (*host != call.host || is_multi_address)
             }
             (Claim { network, address }, AllocError::OutsideSubnets { .. }) => {
                 lookup(network).is_some_and(|network| !network.may_contain(*address))
@@ -161,7 +161,7 @@ impl Model {
             _ => Some(&Grant::Done),
         };
         let mut model = self.clone();
-        if grant.is_some_and(|grant| model.grant(call, op, grant)) {
+        if grant.is_some_and(|grant| model.apply_grant(call, op, grant)) {
             *self = model;
         }
     }
@@ -229,7 +229,7 @@ impl Network {
     }
 
     /// Allocates a range, and returns whether it was neither held nor quarantined.
-    fn take(&mut self, (first, last): (IpAddr, IpAddr), call: &Call) -> bool {
+    fn allocate(&mut self, (first, last): (IpAddr, IpAddr), call: &Call) -> bool {
         let mut is_free = self.may_contain(first) && self.may_contain(last);
         self.blocks.retain(|start, block| {
             let is_disjoint = block.last < first || *start > last;

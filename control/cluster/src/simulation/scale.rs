@@ -16,10 +16,10 @@ use crate::raft::types::Random;
 use crate::state::{Command, RaftOperation, Reply, Request, Session, State};
 use crate::testing::create_network;
 
-const HOSTS: u64 = 1_000;
-const NETWORKS: u64 = 200;
+const HOST_COUNT: u64 = 1_000;
+const NETWORK_COUNT: u64 = 200;
 const NETWORKS_PER_HOST: u64 = 5;
-const ADDRESSES: usize = 100_000;
+const ADDRESS_COUNT: usize = 100_000;
 
 #[derive(Default)]
 struct ScaleSimulation {
@@ -66,13 +66,13 @@ fn simulate() {
     let mut simulation = ScaleSimulation::default();
     let pools = vec![Pool { base: "10.0.0.0/8".parse().unwrap(), length: 21 }];
     simulation.state.allocations.configure(Settings { pools, ..Settings::default() });
-    for number in 0..NETWORKS {
+    for number in 0..NETWORK_COUNT {
         simulation.allocate(HostId(1), create_network(&format!("net-{number}")));
     }
     let mut blocks = Vec::new();
-    while simulation.holders.len() < ADDRESSES {
-        let host = HostId(Random.gen_range(1..=HOSTS));
-        let number = (host.0 + 40 * Random.gen_range(0..NETWORKS_PER_HOST)) % NETWORKS;
+    while simulation.holders.len() < ADDRESS_COUNT {
+        let host = HostId(Random.gen_range(1..=HOST_COUNT));
+        let number = (host.0 + 40 * Random.gen_range(0..NETWORKS_PER_HOST)) % NETWORK_COUNT;
         let network = format!("net-{number}");
         let grant = simulation.allocate(host, AllocRequest::Lease { network, v6: false });
         let Grant::Addresses { network, first: IpAddr::V4(first), last: IpAddr::V4(last) } = grant
@@ -93,5 +93,5 @@ fn simulate() {
         }
     }
     let requests = simulation.requests.len();
-    println!("figure: {HOSTS} hosts have {ADDRESSES} addresses after {requests} requests");
+    println!("figure: {HOST_COUNT} hosts have {ADDRESS_COUNT} addresses after {requests} requests");
 }

@@ -35,7 +35,7 @@ const SNAPSHOT_INTERVAL: u64 = 24;
 pub(super) struct World {
     started: OnceCell<Instant>,
     disks: RefCell<BTreeMap<HostId, Disk>>,
-    running: RefCell<BTreeMap<HostId, RunningManager>>,
+    managers: RefCell<BTreeMap<HostId, RunningManager>>,
     /// The hosts without power.
     powered_off: RefCell<BTreeSet<HostId>>,
     /// The cached cluster view of each host that can become a manager.
@@ -93,7 +93,7 @@ impl World {
         };
         let task = spawn_local(async move { LocalSet::new().run_until(work).await });
         if let Ok(manager) = started.await {
-            self.running.borrow_mut().insert(id, RunningManager { manager, task });
+            self.managers.borrow_mut().insert(id, RunningManager { manager, task });
         } else {
             task.await.unwrap();
         }
@@ -108,15 +108,15 @@ impl World {
 
     /// Stops a manager. Returns whether it was running.
     fn stop(&self, id: HostId) -> bool {
-        self.running.borrow_mut().remove(&id).map(|running| running.task.abort()).is_some()
+        self.managers.borrow_mut().remove(&id).map(|running| running.task.abort()).is_some()
     }
 
     /// Applies the effect of a process crash or a power loss to a worker's disk. The caller aborts the worker's tasks.
-    pub(super) fn kill(&self, id: HostId) {
+    pub(super) fn crash_disk(&self, id: HostId) {
         let loses_power = Random.r#gen();
         let apply_fault = |disk: &mut Disk| {
             *disk = if loses_power { disk.lose_power() } else { disk.kill_processes() };
-            disk.fill(false);
+            disk.set_full(false);
         };
         self.disks.borrow_mut().entry(id).and_modify(apply_fault);
     }
@@ -124,14 +124,14 @@ impl World {
     /// In half of the cases, lets a host's disk fill up, so that a crash interrupts a write.
     pub(super) async fn prepare_crash(&self, id: HostId) {
         if Random.r#gen() {
-            self.fill(id);
+            self.fill_disk(id);
             sleep(Duration::from_millis(Random.gen_range(0..500))).await;
         }
     }
 
     /// Makes a host's disk fill up after a few writes.
-    pub(super) fn fill(&self, id: HostId) {
-        _ = self.disks.borrow().get(&id).map(|disk| disk.fill(true));
+    pub(super) fn fill_disk(&self, id: HostId) {
+        _ = self.disks.borrow().get(&id).map(|disk| disk.set_full(true));
     }
 
     pub(super) fn disk(&self, id: HostId) -> Disk {
@@ -139,9 +139,9 @@ impl World {
     }
 
     /// Restores power and disk space on all hosts.
-    pub(super) fn restore(&self) {
+    pub(super) fn repair_hosts(&self) {
         self.powered_off.borrow_mut().clear();
-        self.disks.borrow().values().for_each(|disk| disk.fill(false));
+        self.disks.borrow().values().for_each(|disk| disk.set_full(false));
     }
 
     /// Starts or stops Raft as a real node does: it fetches a view from some manager, and deletes its
@@ -159,14 +159,14 @@ impl World {
         let is_manager = cached.members.get(&id).is_some_and(|member| member.role == Role::Manager);
         let needs_raft = is_manager || cached.keeping.contains(&id);
         // A manager whose write has failed stops, and restarts from its disk.
-        if let Some(failure) = self.manager(id).and_then(|manager| manager.failure()) {
+        if let Some(failure) = self.manager(id).and_then(|manager| manager.fatal_error()) {
             assert!(matches!(failure, Fatal::StorageError(_)), "{id}: {failure}");
             self.stop(id);
         }
         if self.disks.borrow().get(&id).is_some_and(Disk::is_full) {
             return;
         }
-        let is_running = self.running.borrow().contains_key(&id);
+        let is_running = self.managers.borrow().contains_key(&id);
         if needs_raft && !is_running {
             let has_log = self.disks.borrow().contains_key(&id);
             assert!(has_log || !cached.deciding.contains(&id), "{id} has lost its Raft log");
@@ -179,18 +179,18 @@ impl World {
 
     /// Fetches a view from a random manager.
     pub(super) async fn view_for(&self, id: HostId) -> Option<View> {
-        let managers: Vec<_> = self.running.borrow().keys().copied().collect();
+        let managers: Vec<_> = self.managers.borrow().keys().copied().collect();
         let target = *managers.choose(&mut Random)?;
         self.call((id, target), async |manager| manager.machine.view()).await.ok()
     }
 
     pub(super) fn manager(&self, id: HostId) -> Option<Manager> {
-        self.running.borrow().get(&id).map(|running| running.manager.clone())
+        self.managers.borrow().get(&id).map(|running| running.manager.clone())
     }
 
     /// Returns a manager once the cluster has converged: all managers are Raft voters and have the same state.
     pub(super) fn converged_manager(&self) -> Option<Manager> {
-        let running = self.running.borrow();
+        let running = self.managers.borrow();
         let running_managers = running.values().map(|running| &running.manager);
         let newest = running_managers.max_by_key(|manager| manager.machine.view().revision)?;
         let View { members, deciding, .. } = newest.machine.view();
@@ -208,15 +208,15 @@ impl World {
         Some(sorted(held))
     }
 
-    pub(super) fn cut(&self, blocked_paths: impl IntoIterator<Item = (HostId, HostId)>) {
+    pub(super) fn block_paths(&self, blocked_paths: impl IntoIterator<Item = (HostId, HostId)>) {
         *self.blocked_paths.borrow_mut() = blocked_paths.into_iter().collect();
     }
 
     /// Delivers a message after a random delay, or loses it.
     async fn deliver(&self, from: HostId, to: HostId) -> Result<(), MessageLost> {
         sleep(Duration::from_micros(Random.gen_range(100..20_000))).await;
-        let is_lost = Random.gen_range(0..1_000) < self.loss_per_mille.get();
-        if is_lost || self.blocked_paths.borrow().contains(&(from, to)) {
+        let is_dropped = Random.gen_range(0..1_000) < self.loss_per_mille.get();
+        if is_dropped || self.blocked_paths.borrow().contains(&(from, to)) {
             Err(MessageLost)
         } else {
             Ok(())
@@ -239,8 +239,8 @@ impl World {
         link: (HostId, HostId),
         operation: RaftOperation,
     ) -> Result<SubmitResult, MessageLost> {
-        let start = self.clock_offsets.borrow().get(&link.1).copied().unwrap_or_default();
-        let command = Command { time: start + self.elapsed(), wish: operation };
+        let clock_offset = self.clock_offsets.borrow().get(&link.1).copied().unwrap_or_default();
+        let command = Command { time: clock_offset + self.elapsed(), wish: operation };
         let call = self.call(link, async |manager| manager.raft.client_write(command).await);
         let result = call.await?.map(|response| (response.log_id.index, response.data));
         Ok(result.map_err(|error| error.forward_to_leader().and_then(|leader| leader.leader_id)))

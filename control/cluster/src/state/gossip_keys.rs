@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use zerocopy::network_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
+const KEY_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 /// The time allowed for new keys to reach every host. It is long, because a host's connection to a failed manager may hang.
 const PROPAGATION_TIME: Duration = Duration::from_secs(120);
 /// How long the previous key still decrypts, for hosts that cannot reach a manager.
@@ -65,7 +65,7 @@ impl GossipKeyring {
     }
 
     /// Whether a step of the [rotation](Self::rotate) is due. `now` is the cluster time.
-    pub(crate) fn is_due(&self, now: Duration) -> bool {
+    pub(crate) fn is_rotation_due(&self, now: Duration) -> bool {
         self.due_step(now).is_some()
     }
 
@@ -96,7 +96,7 @@ impl GossipKeyring {
             false => (Step::Promote, PROPAGATION_TIME),
             true if self.is_rotation_requested => (Step::Add, PROPAGATION_TIME),
             true if self.keys.len() > 1 => (Step::Retire, OLD_KEY_RETENTION),
-            true => (Step::Add, LIFETIME),
+            true => (Step::Add, KEY_LIFETIME),
         };
         (age >= min_age).then_some(step)
     }
@@ -172,7 +172,7 @@ mod tests {
         let mut now = from;
         while now < from + time {
             now += Duration::from_secs(1);
-            if keyring.is_due(now) {
+            if keyring.is_rotation_due(now) {
                 assert!(keyring.rotate(SecretString::random::<32>(), now));
                 history.push((now, keyring.clone()));
             }

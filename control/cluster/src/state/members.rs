@@ -14,7 +14,7 @@ use super::version::CA_ROTATION_VERSION;
 use crate::epoch::Epoch;
 use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
-use crate::pki::token::{node_of, node_secret};
+use crate::pki::token::{node_secret, swarm_node_of};
 use crate::{HostId, Role};
 
 /// A member of the cluster.
@@ -166,13 +166,13 @@ impl MemberTable {
 
     /// The role that a join secret grants. The secret may also be one that was derived for a Docker swarm node.
     pub fn role_for(&self, secret: &SecretString) -> Option<Role> {
-        let node = node_of(secret);
-        let is_same = |known: &SecretString| {
+        let node = swarm_node_of(secret);
+        let matches_secret = |known: &SecretString| {
             let derived = node.as_ref().map(|node| node_secret(known, node));
             let expected = derived.as_ref().unwrap_or(known);
             verify_slices_are_equal(expected.0.as_bytes(), secret.0.as_bytes()).is_ok()
         };
-        self.secrets.iter().find(|(_, known)| is_same(known)).map(|(role, _)| *role)
+        self.secrets.iter().find(|(_, known)| matches_secret(known)).map(|(role, _)| *role)
     }
 
     /// The member with this identity fingerprint.
@@ -215,7 +215,7 @@ impl MemberTable {
             Change::Update { host, member } => {
                 let entry = self.members.get(&host).ok_or(MembershipError::NoHost(host))?.clone();
                 let Member { address, underlay, version, .. } = member;
-                self.put(host, Member { address, underlay, version, ..entry })
+                self.put_member(host, Member { address, underlay, version, ..entry })
             }
             Change::Rotate { role, secret } => {
                 self.secrets.insert(role, secret);
@@ -259,11 +259,11 @@ impl MemberTable {
         let known_host = self.known_by(member.fingerprint);
         let role = known_host.and_then(|host| Some(self.members.get(&host)?.role));
         member.role = role.map_or(member.role, |role| role.max(member.role));
-        self.put(known_host.unwrap_or(HostId(self.last_id.0 + 1)), member)
+        self.put_member(known_host.unwrap_or(HostId(self.last_id.0 + 1)), member)
     }
 
     /// Inserts or replaces a member, unless its version, name or address conflicts with the others.
-    fn put(&mut self, id: HostId, member: Member) -> Result<HostId, MembershipError> {
+    fn put_member(&mut self, id: HostId, member: Member) -> Result<HostId, MembershipError> {
         self.check_version(&member)?;
         for (&host, other) in self.members.iter().filter(|(host, _)| **host != id) {
             if other.name == member.name {
@@ -281,14 +281,14 @@ impl MemberTable {
     }
 
     /// Notes that the log has a command which needs this protocol version.
-    pub(super) fn note_command(&mut self, version: u32) {
+    pub(super) fn record_version(&mut self, version: u32) {
         self.admits_older_workers &= version < self.version;
     }
 
     fn check_version(&self, member: &Member) -> Result<(), MembershipError> {
         let may_be_older = self.admits_older_workers && member.role == Role::Worker;
-        let supported = self.version.saturating_sub(may_be_older.into())..=self.version + 1;
-        if self.members.is_empty() || supported.contains(&member.version) {
+        let version_range = self.version.saturating_sub(may_be_older.into())..=self.version + 1;
+        if self.members.is_empty() || version_range.contains(&member.version) {
             return Ok(());
         }
         Err(MembershipError::Version { cluster: self.version, host: member.version })
@@ -301,8 +301,8 @@ impl MemberTable {
     }
 
     fn protect_last_manager(&self, host: HostId) -> Result<(), MembershipError> {
-        let is_last = self.managers().map(|(host, _)| *host).eq([host]);
-        if is_last { Err(MembershipError::LastManager(host)) } else { Ok(()) }
+        let is_only_manager = self.managers().map(|(host, _)| *host).eq([host]);
+        if is_only_manager { Err(MembershipError::LastManager(host)) } else { Ok(()) }
     }
 }
 
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn ca_rotation_requires_protocol_version_2() {
-        let (mut table, authority) = (initialized(), Authority::new().unwrap());
+        let (mut table, authority) = (new_table(), Authority::new().unwrap());
         let (manager, secrets) = (member(1, Role::Manager), BTreeMap::new());
         let rotation =
             Change::Found { authority: authority.clone(), member: manager.clone(), secrets };
@@ -329,7 +329,7 @@ mod tests {
         Err(MembershipError::AddressTaken { address, host: HostId(1) })
     }
 
-    fn initialized() -> MemberTable {
+    fn new_table() -> MemberTable {
         let mut table = MemberTable::default();
         let (authority, member) = (Authority::new().unwrap(), member(1, Role::Manager));
         let init = Change::Found { authority, member, secrets: BTreeMap::new() };
@@ -340,11 +340,11 @@ mod tests {
 
     #[test]
     fn host_ids_are_stable_and_never_reused() {
-        let mut table = initialized();
+        let mut table = new_table();
         let second = member(2, Role::Worker);
         assert_eq!(table.apply(Change::Admit(second.clone())), Ok(HostId(2)));
-        let moved = Member { name: "moved".to_owned(), ..second.clone() };
-        assert_eq!(table.apply(Change::Admit(moved)), Ok(HostId(2)));
+        let renamed_member = Member { name: "moved".to_owned(), ..second.clone() };
+        assert_eq!(table.apply(Change::Admit(renamed_member)), Ok(HostId(2)));
         assert_eq!(table.members()[&HostId(2)].name, "moved");
         let removals = [(); 2].map(|()| table.apply(Change::Dismiss(HostId(2))));
         assert_eq!(removals, [Ok(HostId(2)), Err(MembershipError::NoHost(HostId(2)))]);
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn host_can_update_only_its_addresses_and_version() {
-        let mut table = initialized();
+        let mut table = new_table();
         table.apply(Change::Admit(member(2, Role::Worker))).unwrap();
         let update = |host, member| Change::Update { host: HostId(host), member };
         // A host cannot change its own name, fingerprint or role.
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn duplicate_name_or_address_is_refused() {
-        let mut table = initialized();
+        let mut table = new_table();
         let same_name = Member { name: "host-1".to_owned(), ..member(2, Role::Worker) };
         let error = MembershipError::NameTaken { name: "host-1".to_owned(), host: HostId(1) };
         assert_eq!(table.apply(Change::Admit(same_name)), Err(error));
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn cluster_version_rises_only_when_all_members_have_upgraded() {
-        let mut table = initialized();
+        let mut table = new_table();
         let with_version = |number, version| Member { version, ..member(number, Role::Worker) };
         table.apply(Change::Admit(with_version(2, 2))).unwrap();
         assert_eq!(table.lacks(2).map(|member| &*member.name), Some("host-1"));
@@ -395,7 +395,7 @@ mod tests {
         assert_eq!(table.apply(Change::Admit(with_version(3, 1))), too_old);
         let too_new = Err(MembershipError::Version { cluster: 2, host: 4 });
         assert_eq!(table.apply(Change::Admit(with_version(3, 4))), too_new);
-        let mut table = initialized();
+        let mut table = new_table();
         table.apply(Change::Admit(with_version(2, 2))).unwrap();
         table.apply(Change::Appoint { host: HostId(2), role: Role::Manager }).unwrap();
         table.apply(Change::Dismiss(HostId(1))).unwrap();
@@ -411,17 +411,17 @@ mod tests {
         table.apply(Change::Found { authority, member, secrets }).unwrap();
         let too_old = Err(MembershipError::Version { cluster: 2, host: 1 });
         assert_eq!(table.apply(Change::Admit(with_version(2, Role::Manager, 1))), too_old);
-        table.note_command(1);
+        table.record_version(1);
         let host = table.apply(Change::Admit(with_version(2, Role::Worker, 1))).unwrap();
         assert_eq!(table.apply(Change::Appoint { host, role: Role::Manager }), too_old);
         table.apply(Change::Dismiss(host)).unwrap();
-        table.note_command(2);
+        table.record_version(2);
         assert_eq!(table.apply(Change::Admit(with_version(3, Role::Worker, 1))), too_old);
     }
 
     #[test]
     fn last_manager_cannot_be_demoted_or_removed() {
-        let mut table = initialized();
+        let mut table = new_table();
         let demote = |host| Change::Appoint { host, role: Role::Worker };
         let refusal = Err(MembershipError::LastManager(HostId(1)));
         assert_eq!(table.apply(demote(HostId(1))), refusal);

@@ -63,8 +63,8 @@ impl NetworkMembers {
         let HostNetworks { networks: previous, left_at, mut epochs, .. } =
             self.hosts.remove(&host).unwrap_or_default();
         epochs.retain(|vni, _| networks.contains(vni));
-        let joined = networks.difference(&previous).filter(|_| left_at > 0);
-        epochs.extend(joined.map(|vni| (*vni, left_at)));
+        let joined_vnis = networks.difference(&previous).filter(|_| left_at > 0);
+        epochs.extend(joined_vnis.map(|vni| (*vni, left_at)));
         let left_at = if previous.is_subset(&networks) { left_at } else { self.count };
         let changed_vnis: Vec<_> = previous.symmetric_difference(&networks).copied().collect();
         self.hosts.insert(host, HostNetworks { networks, changed_at: self.count, left_at, epochs });
@@ -84,7 +84,7 @@ impl NetworkMembers {
     }
 
     /// Raises the change counter to `count` after a recovery, and makes that the revision of these hosts, so that they get an update.
-    pub(super) fn restart_at(&mut self, count: u64, hosts: impl Iterator<Item = HostId>) {
+    pub(super) fn raise_counter(&mut self, count: u64, hosts: impl Iterator<Item = HostId>) {
         self.count = count;
         hosts.for_each(|host| self.hosts.entry(host).or_default().changed_at = count);
     }
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn host_is_notified_only_of_changes_in_its_own_networks() {
         let mut members = NetworkMembers::default();
-        let mut attend = |host, networks: &[u32]| {
+        let mut set_networks = |host, networks: &[u32]| {
             let hosts = [1, 2, 3].map(HostId);
             let old_revisions = hosts.map(|host| members.revision(host));
             members.attend(HostId(host), networks.iter().copied().collect());
@@ -143,16 +143,16 @@ mod tests {
                 peers.iter().map(|h| h.0).collect()
             });
             let is_notified = |(host, old): &(HostId, u64)| members.revision(*host) > *old;
-            let notified = hosts.into_iter().zip(old_revisions).filter(is_notified);
-            (peers, notified.map(|(host, _)| host.0).collect::<Vec<_>>())
+            let notified_hosts = hosts.into_iter().zip(old_revisions).filter(is_notified);
+            (peers, notified_hosts.map(|(host, _)| host.0).collect::<Vec<_>>())
         };
         let no_hosts = Vec::<u64>::new;
-        assert_eq!(attend(1, &[5000, 6000]), ([no_hosts(), no_hosts(), no_hosts()], vec![1]));
-        assert_eq!(attend(2, &[5000]), ([vec![2], vec![1], no_hosts()], vec![1, 2]));
-        assert_eq!(attend(3, &[7000]), ([vec![2], vec![1], no_hosts()], vec![3]));
-        assert_eq!(attend(3, &[7000, 6000]), ([vec![2, 3], vec![1], vec![1]], vec![1, 3]));
-        assert_eq!(attend(3, &[7000, 6000]).1, no_hosts());
-        assert_eq!(attend(1, &[5000]), ([vec![2], vec![1], no_hosts()], vec![1, 3]));
+        assert_eq!(set_networks(1, &[5000, 6000]), ([no_hosts(), no_hosts(), no_hosts()], vec![1]));
+        assert_eq!(set_networks(2, &[5000]), ([vec![2], vec![1], no_hosts()], vec![1, 2]));
+        assert_eq!(set_networks(3, &[7000]), ([vec![2], vec![1], no_hosts()], vec![3]));
+        assert_eq!(set_networks(3, &[7000, 6000]), ([vec![2, 3], vec![1], vec![1]], vec![1, 3]));
+        assert_eq!(set_networks(3, &[7000, 6000]).1, no_hosts());
+        assert_eq!(set_networks(1, &[5000]), ([vec![2], vec![1], no_hosts()], vec![1, 3]));
         members.forget(HostId(2));
         assert!(members.around(HostId(1)).values().all(BTreeSet::is_empty));
         assert_eq!(members.changed.keys().copied().collect::<Vec<_>>(), [5000, 6000, 7000]);

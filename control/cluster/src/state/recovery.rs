@@ -79,7 +79,7 @@ impl State {
             }
         }
         self.view_revision = epoch.first_index();
-        self.presence.restart_at(self.view_revision, self.roster.members().keys().copied());
+        self.presence.raise_counter(self.view_revision, self.roster.members().keys().copied());
         Ok(host)
     }
 }
@@ -108,9 +108,9 @@ mod tests {
             state.roster.apply(Change::Admit(member(number, Role::Manager))).unwrap();
         }
         grant(&mut state, 1, create_network_in("old", "fd00:1::/64", String::new()));
-        let unreachable = grant(&mut state, 3, lease("old"));
-        let backup = Backup::of(&state).unwrap();
-        assert_eq!(backup.state().unwrap(), state);
+        let unreported_grant = grant(&mut state, 3, lease("old"));
+        let backup = Backup::from_state(&state).unwrap();
+        assert_eq!(backup.parse_state().unwrap(), state);
 
         grant(&mut state, 1, create_network_in("new", "fd00:2::/64", String::new()));
         let mut grants = HeldGrants::default();
@@ -120,20 +120,20 @@ mod tests {
         let (members, networks) = (state.roster.members().clone(), state.allocations.networks());
         let view = View { revision: 67, members, networks: networks.collect(), ..View::default() };
 
-        let mut recovered = backup.state().unwrap();
+        let mut recovered = backup.parse_state().unwrap();
         recovered.catch_up_with(&view);
         let reported = [(HostId(2), MemberAllocations { networks: [4097].into(), grants })].into();
         let same_name = Member { name: "host-2".to_owned(), ..member(4, Role::Manager) };
         assert!(recovered.clone().begin_epoch(Epoch(7), same_name, &reported).is_err());
-        let successor =
+        let new_manager =
             Member { fingerprint: config::Fingerprint([4; 32]), ..member(1, Role::Manager) };
-        assert_eq!(recovered.begin_epoch(Epoch(7), successor, &reported), Ok(HostId(4)));
+        assert_eq!(recovered.begin_epoch(Epoch(7), new_manager, &reported), Ok(HostId(4)));
 
         let roles = recovered.roster.members().iter().map(|(host, member)| (host.0, member.role));
         assert!(roles.eq([(2, Role::Worker), (3, Role::Worker), (4, Role::Manager)]));
         assert!(recovered.allocations.networks().eq(state.allocations.networks()));
         assert_eq!(recovered.allocations.held_by(HostId(2)), state.allocations.held_by(HostId(2)));
-        assert_eq!(recovered.allocations.held_by(HostId(3)), [unreachable]);
+        assert_eq!(recovered.allocations.held_by(HostId(3)), [unreported_grant]);
         let new_grant = grant(&mut recovered, 4, lease("new"));
         assert!(!state.allocations.held_by(HostId(2)).contains(&new_grant));
     }

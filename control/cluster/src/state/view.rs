@@ -31,7 +31,7 @@ pub struct Revision {
 impl Revision {
     /// Whether this revision is strictly newer: no component is lower than in `other`, and one is higher. A lagging manager may have a
     /// lower one.
-    pub(crate) fn is_after(self, other: Self) -> bool {
+    pub(crate) fn is_newer_than(self, other: Self) -> bool {
         let is_newer = self.general > other.general || self.neighbours > other.neighbours;
         is_newer && self.general >= other.general && self.neighbours >= other.neighbours
     }
@@ -109,16 +109,16 @@ impl View {
                 self.take(Update::View(Box::new(Self { members, ..*view })))
             }
             Update::Neighbours { present, presence, stays } => {
-                let hosts = present.values().map(BTreeSet::len).max().unwrap_or_default();
+                let peer_count = present.values().map(BTreeSet::len).max().unwrap_or_default();
                 (self.present, self.presence, self.stays) = (Some(present), presence, stays);
-                POLL_DELAY_PER_PEER * u32::try_from(hosts).unwrap_or(u32::MAX)
+                POLL_DELAY_PER_PEER * u32::try_from(peer_count).unwrap_or(u32::MAX)
             }
         }
     }
 
     pub(crate) fn changes_since(mut self, before: &Self) -> Update {
-        let hosts = before.members.keys().filter(|host| !self.members.contains_key(host));
-        let hosts = hosts.copied().collect();
+        let removed_hosts = before.members.keys().filter(|host| !self.members.contains_key(host));
+        let hosts = removed_hosts.copied().collect();
         self.members.retain(|host, member| before.members.get(host) != Some(member));
         let mut old: BTreeMap<_, _> = before.networks.iter().map(|net| (&net.name, net)).collect();
         self.networks

@@ -17,7 +17,7 @@ pub(crate) struct Fields<'a> {
     entries: &'a [Entry],
     problems: &'a mut Vec<Problem>,
     /// The length of `problems` before this table's first value was read; later entries are errors in its values.
-    earlier_problems: usize,
+    problems_start: usize,
 }
 
 impl<'a> Fields<'a> {
@@ -35,18 +35,18 @@ impl<'a> Fields<'a> {
             problems.push(Problem::new(Kind::WrongType, path, node.type_name(), expected, ""));
             return None;
         };
-        let mut fields = Fields { path, schema, entries, problems, earlier_problems: 0 };
+        let mut fields = Fields { path, schema, entries, problems, problems_start: 0 };
         for entry in entries.iter().filter(|entry| !schema.has(&entry.key)) {
             fields.report(unknown_key(schema, fields.path(&entry.key), &entry.key));
         }
-        fields.earlier_problems = fields.problems.len();
+        fields.problems_start = fields.problems.len();
         Some(read(&mut fields))
     }
 
     /// Calls `read` on an empty table, so that every key has its default.
     pub(crate) fn defaults<T>(schema: &'static Schema, read: fn(&mut Fields<'_>) -> T) -> T {
         let (path, problems) = (Path::default(), &mut Vec::new());
-        read(&mut Fields { path, schema, entries: &[], problems, earlier_problems: 0 })
+        read(&mut Fields { path, schema, entries: &[], problems, problems_start: 0 })
     }
 
     /// The key's value, or its default if it is absent or invalid.
@@ -73,7 +73,7 @@ impl<'a> Fields<'a> {
     /// Like [`Self::list`], with each element's path for later errors.
     pub(crate) fn list_with_paths<T>(&mut self, key: Key<T>) -> Vec<(Path, T)> {
         let default = key.default_node();
-        let Some(node) = self.look_up(&key).or(default.as_ref()) else { return Vec::new() };
+        let Some(node) = self.lookup_key(&key).or(default.as_ref()) else { return Vec::new() };
         let (items, is_list) = match &node.value {
             Value::List(items) => (&items[..], true),
             _ => (slice::from_ref(node), false),
@@ -92,7 +92,7 @@ impl<'a> Fields<'a> {
 
     /// The path, name and value of each valid entry of a table with arbitrary keys.
     pub(crate) fn map<T>(&mut self, key: Key<T>, example: &str) -> Vec<(Path, &'a str, T)> {
-        let Some(node) = self.look_up(&key) else { return Vec::new() };
+        let Some(node) = self.lookup_key(&key) else { return Vec::new() };
         let path = self.path(key.spec.name);
         let Value::Table(entries) = &node.value else {
             self.report(
@@ -116,7 +116,7 @@ impl<'a> Fields<'a> {
         key: Key<K>,
         read: impl FnOnce(&mut Fields<'_>) -> T,
     ) -> Option<T> {
-        let (node, schema) = (self.look_up(&key)?, key.spec.shape.table()?);
+        let (node, schema) = (self.lookup_key(&key)?, key.spec.shape.table()?);
         Fields::read(node, self.path(key.spec.name), schema, self.problems, read)
     }
 
@@ -128,7 +128,7 @@ impl<'a> Fields<'a> {
         expand: fn(&Node) -> Result<Option<Node>, ValueError>,
         read: fn(&mut Fields<'_>) -> Option<T>,
     ) -> Vec<T> {
-        let Some((node, schema)) = self.look_up(&key).zip(key.spec.shape.table()) else {
+        let Some((node, schema)) = self.lookup_key(&key).zip(key.spec.shape.table()) else {
             return Vec::new();
         };
         let path = self.path(key.spec.name);
@@ -166,7 +166,7 @@ impl<'a> Fields<'a> {
 
     /// Whether all values that were read so far are valid. Unknown keys of this table are ignored.
     pub(crate) fn values_are_valid(&self) -> bool {
-        self.problems.len() == self.earlier_problems
+        self.problems.len() == self.problems_start
     }
 
     /// Whether the values are valid and there are no unknown keys.
@@ -234,7 +234,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn look_up<T>(&mut self, key: &Key<T>) -> Option<&'a Node> {
+    fn lookup_key<T>(&mut self, key: &Key<T>) -> Option<&'a Node> {
         let node = self.node(key.spec.name);
         if let (None, Some(expected)) = (node, key.spec.required) {
             self.report_missing(key.spec.name, expected);
@@ -243,7 +243,7 @@ impl<'a> Fields<'a> {
     }
 
     fn parse<T>(&mut self, key: &Key<T>) -> Option<T> {
-        let node = self.look_up(key)?;
+        let node = self.lookup_key(key)?;
         let report =
             |mismatch: ValueError| self.report(mismatch.at(self.path(key.spec.name), node));
         (key.parse)(node).map_err(report).ok()
@@ -252,17 +252,23 @@ impl<'a> Fields<'a> {
 
 pub(crate) fn unknown_key(schema: &'static Schema, path: Path, key: &str) -> Problem {
     let title = schema.title;
-    let found: String = key.chars().take(60).collect();
+    let key_excerpt: String = key.chars().take(60).collect();
     if schema.reserved.contains(&key) {
-        let advice = format!("remove `{found}`, or use a version of heddle that supports it");
+        let advice = format!("remove `{key_excerpt}`, or use a version of heddle that supports it");
         let expected = format!("only keys that this version supports in {title}");
-        return Problem::new(Kind::NotSupported, path, format!("`{found}`"), expected, advice)
-            .pointing_at_key();
+        return Problem::new(
+            Kind::NotSupported,
+            path,
+            format!("`{key_excerpt}`"),
+            expected,
+            advice,
+        )
+        .pointing_at_key();
     }
     let advice = match schema.nearest(key) {
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None => format!("the keys of {title} are {}", schema.comma_separated_names()),
     };
     let expected = format!("a key of {title}");
-    Problem::new(Kind::UnknownKey, path, format!("{found:?}"), expected, advice)
+    Problem::new(Kind::UnknownKey, path, format!("{key_excerpt:?}"), expected, advice)
 }

@@ -179,12 +179,10 @@ impl Node {
 }
 
 fn toml_table(table: DeTable<'_>) -> Value {
-    let entry = |(key, value): (Spanned<std::borrow::Cow<'_, str>>, Spanned<DeValue<'_>>)| Entry {
-        key_span: key.span(),
-        key: key.into_inner().into_owned(),
-        node: toml_node(value),
+    let to_entry = |(key, value): (Spanned<std::borrow::Cow<'_, str>>, Spanned<DeValue<'_>>)| {
+        Entry { key_span: key.span(), key: key.into_inner().into_owned(), node: toml_node(value) }
     };
-    let mut entries: Vec<Entry> = table.into_iter().map(entry).collect();
+    let mut entries: Vec<Entry> = table.into_iter().map(to_entry).collect();
     entries.sort_by_key(|entry| entry.key_span.start);
     Value::Table(entries)
 }

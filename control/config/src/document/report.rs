@@ -139,8 +139,8 @@ pub struct Report {
 impl Report {
     /// Builds a report, and looks up the errors' positions in `root`, the tree of `text`.
     pub(crate) fn new(file: &str, text: &str, root: &Node, problems: Vec<Problem>) -> Self {
-        let span = |problem: &Problem| root.locate(&problem.key, problem.at_key);
-        let spans = problems.into_iter().map(|problem| (span(&problem), problem)).collect();
+        let span_of = |problem: &Problem| root.locate(&problem.key, problem.at_key);
+        let spans = problems.into_iter().map(|problem| (span_of(&problem), problem)).collect();
         Self::at(file, text, spans)
     }
 
@@ -167,8 +167,8 @@ impl fmt::Display for Report {
         }
         let total = self.problems.len() + self.omitted;
         let plural = if total == 1 { "" } else { "s" };
-        let lower_bound = if total >= MAX_PROBLEMS { "at least " } else { "" };
-        write!(f, "{lower_bound}{total} error{plural} in {}", self.file)?;
+        let count_prefix = if total >= MAX_PROBLEMS { "at least " } else { "" };
+        write!(f, "{count_prefix}{total} error{plural} in {}", self.file)?;
         match self.omitted {
             0 => Ok(()),
             omitted => write!(f, ", of which {omitted} are not shown"),
@@ -213,7 +213,7 @@ impl Place {
             0
         };
         let excerpt = text[line_start..line_end].chars().skip(skipped_chars).take(EXCERPT_WIDTH);
-        let excerpt = excerpt.map(printable).collect::<String>().trim_end().to_owned();
+        let excerpt = excerpt.map(to_printable).collect::<String>().trim_end().to_owned();
         let offset = chars_before - skipped_chars;
         let width = width.min(EXCERPT_WIDTH - offset).max(1);
         Self { line, column: chars_before + 1, excerpt, offset, width }
@@ -226,7 +226,7 @@ fn next_char_boundary(text: &str, byte: usize) -> usize {
 }
 
 /// Replaces tabs and control characters, which would misalign the carets or control the terminal.
-fn printable(c: char) -> char {
+fn to_printable(c: char) -> char {
     match c {
         '\t' => ' ',
         c if c.is_control() => '\u{fffd}',

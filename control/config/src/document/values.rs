@@ -141,7 +141,7 @@ pub fn is_device(text: &str) -> bool {
 }
 
 pub(crate) fn check_underlay_address(address: IpAddr) -> Result<IpAddr, ValueError> {
-    let class = match address {
+    let address_kind = match address {
         IpAddr::V4(v4) if v4.is_broadcast() => "the broadcast address",
         IpAddr::V6(v6) if v6.is_unicast_link_local() => "a link-local address",
         IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some() => "an IPv4 address written as IPv6",
@@ -149,7 +149,7 @@ pub(crate) fn check_underlay_address(address: IpAddr) -> Result<IpAddr, ValueErr
         _ if address.is_unspecified() => "the unspecified address",
         _ => return Ok(address),
     };
-    Err(ValueError::bad_value("the address of a host", format!("{address} is {class}")))
+    Err(ValueError::bad_value("the address of a host", format!("{address} is {address_kind}")))
 }
 
 /// Parses a string with `FromStr`, whose error becomes the advice.
@@ -177,8 +177,8 @@ pub(crate) fn parse_duration(
     expected: &str,
     range: RangeInclusive<Interval>,
 ) -> Result<Interval, ValueError> {
-    let limits = format!("a duration from {} to {}", range.start(), range.end());
-    parse_in_range(node, expected, range, &limits)
+    let range_text = format!("a duration from {} to {}", range.start(), range.end());
+    parse_in_range(node, expected, range, &range_text)
 }
 
 pub(crate) fn parse_string(
@@ -229,7 +229,7 @@ pub(crate) fn parse_keyword<T: Copy>(node: &Node, choices: &[(&str, T)]) -> Resu
     let keywords: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
     let expected = format!("one of {}", keywords.join(", "));
     let Some(text) = text else { return Err(ValueError::wrong_type(expected)) };
-    let nearest = schema::nearest(text, keywords.into_iter());
+    let nearest = schema::closest_match(text, keywords.into_iter());
     let advice = nearest.map_or(String::new(), |keyword| format!("did you mean \"{keyword}\"?"));
     Err(ValueError::bad_value(expected, advice))
 }

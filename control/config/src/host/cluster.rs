@@ -58,14 +58,14 @@ impl Cluster {
 
     /// The addresses at which to contact a manager. If it has no explicit port, the configured `port` is tried before the default.
     pub fn seeds_for(&self, manager: Seed) -> Vec<Seed> {
-        let custom_seed = self.port.and_then(|port| match &manager {
+        let custom_port_seed = self.port.and_then(|port| match &manager {
             Seed::Address(address) if address.port() == CLUSTER_PORT => {
                 Some(Seed::Address((address.ip(), port).into()))
             }
             Seed::Name(name, CLUSTER_PORT) => Some(Seed::Name(name.clone(), port)),
             _ => None,
         });
-        custom_seed.into_iter().chain([manager]).collect()
+        custom_port_seed.into_iter().chain([manager]).collect()
     }
 
     pub(crate) fn read(fields: &mut Fields<'_>) -> Self {

@@ -79,7 +79,7 @@ keys! {
     name: String = NAME, restart: host.name;
     /// Packet worker threads: [chosen automatically](devices.md#queues-and-workers), or one pinned
     /// to each listed core.
-    workers: Workers = WORKERS, default: "auto", restart: host.workers;
+    workers: Workers = WORKERS_FORMAT, default: "auto", restart: host.workers;
     /// Directory for persistent state: allocations and objects created at run time.
     state: PathBuf = PATH, default: "/var/lib/heddle", restart: host.state;
     /// Path of the [API](operations.md#api-access)'s Unix socket.
@@ -90,7 +90,7 @@ keys! {
     metrics: Option<SocketAddr> = METRICS_ADDRESS, default: "127.0.0.1:9477", restart: host.metrics;
     /// Memory budget for packet buffers and learned MAC addresses, at least 64MiB. It also sizes
     /// [conntrack](operations.md#conntrack).
-    memory: Size = MEMORY, default: "512MiB", restart: host.memory;
+    memory: Size = MEMORY_BUDGET, default: "512MiB", restart: host.memory;
     /// Name of the private network namespace that holds heddle's ends of veth pairs. Must differ
     /// between heddle instances on a host.
     netns: String = NAME, default: "heddle", restart: host.netns;
@@ -117,7 +117,7 @@ keys! {
     big_tcp: bool = BOOLEAN, default: false, restart: host.big_tcp;
 }
 
-const WORKERS: Format<Workers> =
+const WORKERS_FORMAT: Format<Workers> =
     Format::new(Shape::AnyOf(&[AUTO, Shape::List(&Shape::Integer(0, 65_535))]), parse_workers);
 
 const METRICS_ADDRESS: Format<Option<SocketAddr>> =
@@ -133,7 +133,7 @@ const METRICS_ADDRESS: Format<Option<SocketAddr>> =
         Ok(Some(address))
     });
 
-const MEMORY: Format<Size> = Format::new(SIZE, |node| {
+const MEMORY_BUDGET: Format<Size> = Format::new(SIZE, |node| {
     let size: Size = values::parse(node, "a size such as \"512MiB\"")?;
     if size < MEMORY_FLOOR {
         let expected = format!("at least {MEMORY_FLOOR}");

@@ -20,7 +20,7 @@ use crate::{Device, Dns, Driver, Limits, Netns, Network, Port};
 pub const OUTSIDE: &str = "_outside";
 
 const HOST_PORT_PREFIX: &str = "_host.";
-const OWN_NETNS: &str = "/proc/self/ns/net";
+const SELF_NETNS_PATH: &str = "/proc/self/ns/net";
 /// `IFNAMSIZ`, without the terminator.
 const MAX_DEVICE_NAME: usize = 15;
 
@@ -140,9 +140,9 @@ impl Outside {
 
     /// The TAP port that connects the host's kernel to a network, if the host is attached to it or it has a Linux bridge.
     pub fn host_port(&self, network: &Network) -> Option<Port> {
-        let netns = Netns::Path(PathBuf::from(OWN_NETNS));
-        let is_member = self.masquerade && Self::includes_host(network);
-        (is_member || network.bridge().is_some()).then(|| Port {
+        let netns = Netns::Path(PathBuf::from(SELF_NETNS_PATH));
+        let host_is_attached = self.masquerade && Self::includes_host(network);
+        (host_is_attached || network.bridge().is_some()).then(|| Port {
             network: network.name.clone(),
             name: Self::host_port_name(&network.name),
             device: Device::Tap { netns, name: self.network_device(&network.name) },
@@ -178,7 +178,7 @@ impl Outside {
 
     /// The TAP port of the shared egress link to the host's kernel.
     pub fn port(&self) -> Port {
-        let netns = Netns::Path(PathBuf::from(OWN_NETNS));
+        let netns = Netns::Path(PathBuf::from(SELF_NETNS_PATH));
         Port {
             network: OUTSIDE.to_owned(),
             name: OUTSIDE.to_owned(),

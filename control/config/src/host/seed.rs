@@ -70,8 +70,8 @@ impl FromStr for Seed {
         let without_port =
             unbracketed.parse().map(|address: IpAddr| SocketAddr::new(address, CLUSTER_PORT));
         if let Ok(address) = without_port.or_else(|_| text.parse::<SocketAddr>()) {
-            let is_host = !address.ip().is_unspecified() && !address.ip().is_multicast();
-            let is_valid = is_host && address.port() > 0;
+            let is_unicast = !address.ip().is_unspecified() && !address.ip().is_multicast();
+            let is_valid = is_unicast && address.port() > 0;
             return is_valid.then_some(Self::Address(address)).ok_or(BadSeed);
         }
         let (name, port) = match text.split_once(':') {

@@ -132,15 +132,15 @@ impl FromStr for Rule {
             Some(word) if word.eq_ignore_ascii_case("deny") => false,
             first_word => return Err(BadRule::Verdict(first_word.unwrap_or_default().to_owned())),
         };
-        let keyword = |word: &str| {
+        let find_keyword = |word: &str| {
             ["from", "to", "port"].into_iter().find(|key| key.eq_ignore_ascii_case(word))
         };
-        let protocol_word = words.next_if(|word| keyword(word).is_none());
+        let protocol_word = words.next_if(|word| find_keyword(word).is_none());
         let protocol = protocol_word.map(parse_protocol).transpose()?.flatten();
         let mut rule = Self { allows, protocol, from: None, to: None, ports: None };
         let mut seen_keys = Vec::new();
         while let Some(word) = words.next() {
-            let key = keyword(word).ok_or_else(|| BadRule::Word(word.to_owned()))?;
+            let key = find_keyword(word).ok_or_else(|| BadRule::Word(word.to_owned()))?;
             if seen_keys.contains(&key) {
                 return Err(BadRule::Twice(key));
             }

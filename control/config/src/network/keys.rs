@@ -23,7 +23,7 @@ use crate::document::values::{
 use crate::text;
 use crate::units::Interval;
 
-// `Routing::put_into` serializes the NAT and gateway mode keys, because `Network` has no fields for them.
+// `Routing::add_to_json` serializes the NAT and gateway mode keys, because `Network` has no fields for them.
 keys! {
     /// The keys of `[[network]]`.
     pub const NETWORK: "[[network]]";
@@ -95,7 +95,7 @@ keys! {
     /// the encapsulation overhead. `heddle show ports` lists parents and existing devices with less.
     mtu: Option<Mtu> = MTU_OR_AUTO, default: "auto", json: mtu_or_auto(network);
     /// Ageing time of learned MAC addresses.
-    ageing: Interval = AGEING, default: "300s", json: network.ageing.to_string();
+    ageing: Interval = AGEING_TIME, default: "300s", json: network.ageing.to_string();
     /// Maximum number of learned MAC addresses per port.
     mac_limit: u32 = integer!(1, 1_000_000), default: 1024, json: network.mac_limit;
     /// [IGMP/MLD snooping](multicast.md): forward multicast only to ports that have joined the
@@ -122,7 +122,7 @@ keys! {
 const VLAN_ID: Format<Vid> = integer!(1, 4094, Vid::new);
 
 /// The MAC ageing time. Its range is that of IEEE 802.1Q-2018, 8.8.3, except that the minimum is 1 s instead of 10 s, for tests.
-const AGEING: Format<Interval> = Format::new(DURATION, |node| {
+const AGEING_TIME: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_secs(1)..=Interval::from_secs(1_000_000);
     values::parse_duration(node, "a duration such as \"300s\"", range)
 });

@@ -240,8 +240,8 @@ fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
             prefixes.push(prefix);
         }
     }
-    let subnet = if fields.has("parent") { Subnet::shared } else { Subnet::new };
-    let mut subnets: Vec<Subnet> = prefixes.into_iter().map(subnet).collect();
+    let new_subnet = if fields.has("parent") { Subnet::shared } else { Subnet::new };
+    let mut subnets: Vec<Subnet> = prefixes.into_iter().map(new_subnet).collect();
     read_gateways(fields, &mut subnets, Keys::gateway, true);
     read_gateways(fields, &mut subnets, Keys::gateway6, false);
     read_ranges(fields, &mut subnets);

@@ -60,18 +60,18 @@ impl Overlay {
 /// and 6): another UDP header, 8 bytes of SPI and sequence number, 8 of IV and 16 of ICV. The
 /// ciphertext is a multiple of 4 bytes, and includes a trailer of 2.
 pub fn overlay_mtu(underlay_mtu: Mtu, v6: bool, encrypted: bool) -> Option<Mtu> {
-    const INNER_HEADERS: u16 = 8 + 8 + 14;
-    const ESP_IN_UDP: u16 = 8 + 8 + 8 + 16;
-    const ESP_TRAILER: u16 = 2;
+    const VXLAN_HEADERS_LEN: u16 = 8 + 8 + 14;
+    const ESP_UDP_OVERHEAD: u16 = 8 + 8 + 8 + 16;
+    const ESP_TRAILER_LEN: u16 = 2;
     let ip_header_len = if v6 { 40 } else { 20 };
-    let payload = underlay_mtu.bytes().checked_sub(ip_header_len)?;
-    let payload = if encrypted {
-        let ciphertext = payload.checked_sub(ESP_IN_UDP)?;
-        (ciphertext - ciphertext % 4).checked_sub(ESP_TRAILER)?
+    let payload_len = underlay_mtu.bytes().checked_sub(ip_header_len)?;
+    let payload_len = if encrypted {
+        let ciphertext_len = payload_len.checked_sub(ESP_UDP_OVERHEAD)?;
+        (ciphertext_len - ciphertext_len % 4).checked_sub(ESP_TRAILER_LEN)?
     } else {
-        payload
+        payload_len
     };
-    Mtu::new(payload.checked_sub(INNER_HEADERS)?)
+    Mtu::new(payload_len.checked_sub(VXLAN_HEADERS_LEN)?)
 }
 
 #[cfg(test)]

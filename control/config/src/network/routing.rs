@@ -115,7 +115,7 @@ impl Routing {
 
     /// Adds the non-default keys to a network's body. Defaults are omitted because released
     /// versions reject these keys.
-    pub fn put_into(&self, json: &mut serde_json::Value) {
+    pub fn add_to_json(&self, json: &mut serde_json::Value) {
         for (key, mode) in MODE_KEYS.into_iter().zip(self.modes) {
             if mode != GatewayMode::Nat {
                 json[key] = mode.keyword().into();
@@ -145,7 +145,7 @@ mod tests {
         let mut json = Network::from_json(body(keys.clone())).unwrap().to_json();
         assert_eq!(Routing::from_json(json.clone()), Routing::DEFAULT);
         let routing = Routing::from_json(body(keys));
-        routing.put_into(&mut json);
+        routing.add_to_json(&mut json);
         assert_eq!(Routing::from_json(json), routing);
         assert_eq!(
             [true, false].map(|is_v4| routing.mode(is_v4)),

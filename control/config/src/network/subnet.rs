@@ -21,9 +21,9 @@ pub struct Subnet {
 impl Subnet {
     /// A subnet whose gateway is its first host address, and whose range is the whole prefix.
     pub fn new(prefix: IpNet) -> Self {
-        let offset = usize::from(prefix.addr().is_ipv6() && has_network_address(&prefix));
+        let gateway_index = usize::from(prefix.addr().is_ipv6() && has_network_address(&prefix));
         // `IpNet::hosts` skips the network address in IPv4 but not in IPv6.
-        Self { prefix, gateway: prefix.hosts().nth(offset), range: prefix }
+        Self { prefix, gateway: prefix.hosts().nth(gateway_index), range: prefix }
     }
 
     /// A subnet of a LAN that is shared with other hosts. heddle has no gateway address in it.
@@ -84,7 +84,7 @@ pub(crate) fn overlap(a: &IpNet, b: &IpNet) -> bool {
 
 /// The special-purpose address block that `prefix` overlaps, if any.
 fn special_purpose_block(prefix: &IpNet) -> Option<String> {
-    let blocks = [
+    let special_blocks = [
         ("0.0.0.0/8", "this network, RFC 1122"),
         ("127.0.0.0/8", "loopback"),
         ("224.0.0.0/3", "multicast and reserved"),
@@ -93,7 +93,7 @@ fn special_purpose_block(prefix: &IpNet) -> Option<String> {
         ("ff00::/8", "multicast"),
     ];
     let overlaps = |block: &str| block.parse().is_ok_and(|block| overlap(&block, prefix));
-    let (block, purpose) = blocks.into_iter().find(|(block, _)| overlaps(block))?;
+    let (block, purpose) = special_blocks.into_iter().find(|(block, _)| overlaps(block))?;
     Some(format!("{block} ({purpose})"))
 }
 

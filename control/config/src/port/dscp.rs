@@ -43,11 +43,11 @@ fn parse(node: &Node) -> Result<Option<Dscp>, ValueError> {
 /// 1 to 3 (RFC 2597); a class selector is `cs` and a number from 0 to 7 (RFC 2474, 4.2.2).
 fn codepoint_by_name(name: &str) -> Option<u8> {
     let number = DSCP_NAMES.iter().find(|(key, _)| *key == name).map(|(_, number)| *number);
-    let digit = |digit: u8, max: u8| digit.checked_sub(b'0').filter(|digit| *digit <= max);
+    let parse_digit = |digit: u8, max: u8| digit.checked_sub(b'0').filter(|digit| *digit <= max);
     number.or_else(|| match *name.as_bytes() {
-        [b'c', b's', class] => Some(digit(class, 7)? << 3),
+        [b'c', b's', class] => Some(parse_digit(class, 7)? << 3),
         [b'a', b'f', class @ b'1'..=b'4', precedence @ b'1'..=b'3'] => {
-            Some(digit(class, 4)? << 3 | digit(precedence, 3)? << 1)
+            Some(parse_digit(class, 4)? << 3 | parse_digit(precedence, 3)? << 1)
         }
         _ => None,
     })

@@ -101,8 +101,8 @@ const STORM_RATE: Format<PacketRate> = Format::new(
     ),
     |node| {
         let range = PacketRate(1)..=PacketRate(u32::MAX.into());
-        let limits = "a rate from 1pps to 4294967295pps";
-        values::parse_in_range(node, "a rate such as \"1000pps\"", range, limits)
+        let range_text = "a rate from 1pps to 4294967295pps";
+        values::parse_in_range(node, "a rate such as \"1000pps\"", range, range_text)
     },
 );
 
@@ -112,7 +112,7 @@ impl Limits {
         let [egress, ingress] = [LimitsKeys::egress, LimitsKeys::ingress].map(|key| {
             let rates =
                 fields.table(key, |table| Rates::read(table, RatesKeys::rate, RatesKeys::burst));
-            rates.unwrap_or_default().or(default_rates)
+            rates.unwrap_or_default().with_fallback(default_rates)
         });
         Self { storm: fields.explicit(LimitsKeys::storm), egress, ingress }
     }
@@ -141,7 +141,7 @@ impl Rates {
     }
 
     /// Fills the unset fields from `fallback`.
-    fn or(self, fallback: Self) -> Self {
+    fn with_fallback(self, fallback: Self) -> Self {
         Self {
             bits: self.bits.or(fallback.bits),
             packets: self.packets.or(fallback.packets),

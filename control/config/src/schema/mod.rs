@@ -7,7 +7,7 @@ mod suggest;
 use serde_json::{Map, Value, json};
 
 use self::shape::Shape;
-pub(crate) use self::suggest::nearest;
+pub(crate) use self::suggest::closest_match;
 
 /// The keys of a table.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl Schema {
 
     /// The known key that `key` is probably a misspelling of.
     pub fn nearest(&self, key: &str) -> Option<&'static str> {
-        nearest(key, self.names().chain(self.reserved.iter().copied()))
+        closest_match(key, self.names().chain(self.reserved.iter().copied()))
     }
 
     /// The table as a JSON schema (2020-12, and draft 7 as well).

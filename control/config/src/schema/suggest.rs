@@ -2,7 +2,7 @@
 
 /// The candidate with the smallest edit distance from `word`, if that distance is 1 or at most a
 /// third of the word's length.
-pub(crate) fn nearest<'c>(
+pub(crate) fn closest_match<'c>(
     word: &str,
     candidates: impl Iterator<Item = &'c str>,
 ) -> Option<&'c str> {

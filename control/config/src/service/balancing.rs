@@ -131,8 +131,8 @@ impl FromStr for Affinity {
             // Three hours is the default timeout of Kubernetes' ClientIP session affinity.
             None if text == "client_ip" => Ok(Self(Some(Interval::from_secs(3 * 3600)))),
             Some(("client_ip", time)) => {
-                let time = time.parse().ok().filter(|time| TIMEOUTS.contains(time));
-                time.map(|time| Self(Some(time))).ok_or_else(error)
+                let timeout = time.parse().ok().filter(|time| TIMEOUTS.contains(time));
+                timeout.map(|time| Self(Some(time))).ok_or_else(error)
             }
             _ => Err(error()),
         }

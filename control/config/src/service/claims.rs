@@ -70,8 +70,8 @@ pub fn unspecified(is_ipv4: bool) -> IpAddr {
 /// A listener's protocol and bind address, and its first and last published port.
 fn claimed_range(listener: Listener) -> Option<((u8, BindAddress), u16, u16)> {
     let (published, ports) = (listener.published?, listener.published_ports()?);
-    let scope = published.address.filter(|_| published.is_local);
-    Some(((listener.protocol, scope), *ports.start(), *ports.end()))
+    let bind_address = published.address.filter(|_| published.is_local);
+    Some(((listener.protocol, bind_address), *ports.start(), *ports.end()))
 }
 
 fn find_overlap(ranges: &OwnedPortRanges, first: u16, last: u16) -> Option<(u16, &str)> {

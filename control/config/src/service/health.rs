@@ -59,9 +59,9 @@ keys! {
     check: CheckKind = CheckKind::FORMAT, required: "one of tcp, udp, http",
         json: health.check.kind().keyword();
     /// Time between checks, from 100ms to 1h.
-    interval: Interval = CHECK_TIME, default: "2s", json: health.interval.to_string();
+    interval: Interval = CHECK_DURATION, default: "2s", json: health.interval.to_string();
     /// Timeout of one check.
-    timeout: Interval = CHECK_TIME, default: "1s", json: health.timeout.to_string();
+    timeout: Interval = CHECK_DURATION, default: "1s", json: health.timeout.to_string();
     /// Consecutive successful checks after which a backend is up.
     rise: u32 = integer!(1, 100), default: 2, json: health.rise;
     /// Consecutive failed checks after which a backend is down.
@@ -76,7 +76,7 @@ keys! {
 serialize_with!(Health, HealthKeys::to_json);
 
 /// A check interval or timeout. Below 100 ms, a backend could not answer before the next check.
-const CHECK_TIME: Format<Interval> = Format::new(DURATION, |node| {
+const CHECK_DURATION: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_millis(100)..=Interval::from_secs(3600);
     values::parse_duration(node, "a duration such as \"2s\"", range)
 });

@@ -56,11 +56,11 @@ pub enum PortSyntaxError {
 impl PortRange {
     /// The ports from `first` to `last`, inclusive.
     pub fn new(first: u32, last: u32) -> Result<Self, PortSyntaxError> {
-        let port = |number: u32| match u16::try_from(number) {
+        let to_port = |number: u32| match u16::try_from(number) {
             Ok(port @ 1..) => Ok(port),
             _ => Err(PortSyntaxError::Port(number.to_string())),
         };
-        let (first, last) = (port(first)?, port(last)?);
+        let (first, last) = (to_port(first)?, to_port(last)?);
         let span = last.checked_sub(first).ok_or(PortSyntaxError::Reversed(first, last))?;
         Ok(Self { first, count: span + 1 })
     }
@@ -80,12 +80,12 @@ impl FromStr for PortRange {
     type Err = PortSyntaxError;
 
     fn from_str(text: &str) -> Result<Self, PortSyntaxError> {
-        let number = |digits: &str| {
+        let parse_number = |digits: &str| {
             let number = digits.parse().ok().filter(|_| !digits.starts_with('+'));
             number.ok_or_else(|| PortSyntaxError::Port(digits.to_owned()))
         };
         let (first, last) = text.split_once('-').unwrap_or((text, text));
-        Self::new(number(first)?, number(last)?)
+        Self::new(parse_number(first)?, parse_number(last)?)
     }
 }
 

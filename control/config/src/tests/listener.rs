@@ -13,7 +13,7 @@ fn read(port: &Value) -> Result<Listener, String> {
 }
 
 /// Validates a configuration with one service for each TOML fragment, and returns the error report, if any.
-fn report(services: &[&str]) -> Option<String> {
+fn error_report(services: &[&str]) -> Option<String> {
     let service = |(index, keys): (usize, &&str)| {
         format!("[[service]]\nname = \"s{index}\"\nnetwork = \"web\"\n{keys}\n")
     };
@@ -69,21 +69,21 @@ fn invalid_published_ports_get_specific_errors() {
 #[test]
 fn port_ranges_of_a_service_must_not_overlap_or_overflow_at_a_backend() {
     let assert_error = |keys: &str, expected: &str| {
-        let report = report(&[keys]).unwrap();
+        let report = error_report(&[keys]).unwrap();
         assert!(report.contains(expected), "{report}");
     };
     assert_error("ports = [{ target = 90 }, { target = \"80-90\" }]", "each port once");
-    assert_eq!(report(&["ports = [{ target = 91 }, { target = \"80-90\" }]"]), None);
+    assert_eq!(error_report(&["ports = [{ target = 91 }, { target = \"80-90\" }]"]), None);
     assert_error("ports = ['1-3:1-3', '3:4']", "each published port once");
     let backend =
         |port: u16| format!("ports = ['1-3']\nbackends = [{{ address = '10.0.9.9:{port}' }}]");
     assert_error(&backend(65_534), "at most 65533");
-    assert_eq!(report(&[&backend(65_533)]), None);
+    assert_eq!(error_report(&[&backend(65_533)]), None);
 }
 
 #[test]
 fn only_host_mode_listeners_on_different_addresses_share_a_port() {
-    let keys = |(published, mode): (&str, &str)| {
+    let service_keys = |(published, mode): (&str, &str)| {
         format!("ports = [{{ target = 80, published = \"{published}\", mode = \"{mode}\" }}]")
     };
     for (a, b, is_accepted) in [
@@ -94,9 +94,9 @@ fn only_host_mode_listeners_on_different_addresses_share_a_port() {
         (("[::1]:80", "host"), ("80", "host"), false),
         (("127.0.0.1:80", "ingress"), ("127.0.0.2:80", "host"), false),
     ] {
-        let (a, b) = (keys(a), keys(b));
-        assert_eq!(report(&[&a, &b]).is_none(), is_accepted, "{a} {b}");
-        assert_eq!(report(&[&b, &a]).is_none(), is_accepted, "{b} {a}");
+        let (a, b) = (service_keys(a), service_keys(b));
+        assert_eq!(error_report(&[&a, &b]).is_none(), is_accepted, "{a} {b}");
+        assert_eq!(error_report(&[&b, &a]).is_none(), is_accepted, "{b} {a}");
     }
 }
 
@@ -104,9 +104,9 @@ const HOST_ADDRESSES: [&str; 4] = ["127.0.0.1", "192.0.2.1", "::1", "2001:db8::1
 
 fn listener() -> impl Strategy<Value = Listener> {
     let addresses = [&HOST_ADDRESSES[..], &["", "0.0.0.0", "::"]].concat();
-    let parts =
+    let field_strategies =
         (1..40_u16, 1..8_u16, any::<bool>(), any::<bool>(), prop::sample::select(addresses));
-    parts.prop_map(|(port, count, is_tcp, is_local, address)| {
+    field_strategies.prop_map(|(port, count, is_tcp, is_local, address)| {
         let (is_swarm, address) = (false, address.parse().ok());
         let published = Some(Published { port: Some(port), is_local, is_swarm, address });
         Listener { port, protocol: if is_tcp { 6 } else { 17 }, published, count }
@@ -114,16 +114,16 @@ fn listener() -> impl Strategy<Value = Listener> {
 }
 
 /// Every combination of protocol, host address and port that a listener occupies.
-fn sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
+fn occupied_sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
     let published = listener.published.unwrap();
-    let covers = |host: &IpAddr| match published.address {
+    let covers_address = |host: &IpAddr| match published.address {
         Some(bind_address) if published.is_local && bind_address.is_unspecified() => {
             bind_address.is_ipv4() == host.is_ipv4()
         }
         Some(bind_address) if published.is_local => bind_address == *host,
         _ => true,
     };
-    let hosts = HOST_ADDRESSES.into_iter().map(|text| text.parse().unwrap()).filter(covers);
+    let hosts = HOST_ADDRESSES.into_iter().map(|text| text.parse().unwrap()).filter(covers_address);
     let ports = |host| listener.ports().map(move |port| (listener.protocol, host, port));
     hosts.flat_map(ports).collect()
 }
@@ -140,8 +140,8 @@ proptest! {
     ) {
         let (mut claims, mut listeners) = (PortClaims::default(), Vec::new());
         for (listener, releases_oldest) in steps {
-            let used_sockets: Vec<_> = listeners.iter().copied().flat_map(sockets).collect();
-            let collisions: Vec<_> = sockets(listener).into_iter().filter(|socket| used_sockets.contains(socket)).collect();
+            let used_sockets: Vec<_> = listeners.iter().copied().flat_map(occupied_sockets).collect();
+            let collisions: Vec<_> = occupied_sockets(listener).into_iter().filter(|socket| used_sockets.contains(socket)).collect();
             match claims.conflict(listener).map(|(port, _)| port) {
                 Some(port) => prop_assert!(collisions.iter().any(|socket| socket.2 == port)),
                 None => {

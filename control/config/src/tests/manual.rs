@@ -6,26 +6,26 @@ use crate::file::ROOT;
 use crate::schema::shape::Shape;
 use crate::schema::{KeySpec, Schema};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+const MANUAL_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
 const END_MARKER: &str = "<!-- end -->";
 
 #[test]
 fn key_tables_of_the_manual_are_current() {
-    let committed = fs::read_to_string(PAGE).unwrap();
-    let mut page = committed.clone();
+    let committed_page = fs::read_to_string(MANUAL_PATH).unwrap();
+    let mut page = committed_page.clone();
     let mut restart_keys = Vec::new();
     for table in ROOT.keys {
         let schema = table.shape.table().unwrap();
         let header = "| key | value | default | meaning |\n|---|---|---|---|\n";
-        page = replace_section(&page, schema.title, &[header, &rows(schema, "")].concat());
+        page = replace_section(&page, schema.title, &[header, &key_rows(schema, "")].concat());
         let keys = schema.keys.iter().filter(|key| key.needs_restart);
         restart_keys.extend(keys.map(|key| format!("`{}.{}`", table.name, key.name)));
     }
     page = replace_section(&page, "restart", &(restart_keys.join(", ") + "\n"));
     if env::var_os("HEDDLE_BLESS").is_some() {
-        return fs::write(PAGE, page).unwrap();
+        return fs::write(MANUAL_PATH, page).unwrap();
     }
-    assert!(page == committed, "{PAGE} is outdated: run this test with HEDDLE_BLESS=1");
+    assert!(page == committed_page, "{MANUAL_PATH} is outdated: run this test with HEDDLE_BLESS=1");
 }
 
 fn replace_section(page: &str, name: &str, content: &str) -> String {
@@ -36,7 +36,7 @@ fn replace_section(page: &str, name: &str, content: &str) -> String {
 }
 
 /// One row for each key, followed by the rows of its nested table.
-fn rows(schema: &Schema, prefix: &str) -> String {
+fn key_rows(schema: &Schema, prefix: &str) -> String {
     let row = |key: &KeySpec| {
         let (name, value) = (format!("{prefix}{}", key.name), accepted_values(key.shape));
         let default = match (key.required, key.default) {
@@ -44,7 +44,7 @@ fn rows(schema: &Schema, prefix: &str) -> String {
             (None, Some(default)) => format!("`{}`", default()),
             (None, None) => String::new(),
         };
-        let nested = key.shape.table().map(|nested| rows(nested, &format!("{name}.")));
+        let nested = key.shape.table().map(|nested| key_rows(nested, &format!("{name}.")));
         let nested = nested.unwrap_or_default();
         format!("| `{name}` | {value} | {default} | {} |\n{nested}", key.markdown)
     };

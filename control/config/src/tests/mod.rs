@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::*;
 
 /// A configuration with most keys.
-const FULL: &str = include_str!("full.toml");
+const FULL_CONFIG: &str = include_str!("full.toml");
 
 pub(crate) fn parse(text: &str) -> Result<Config, Report> {
     Config::parse(text, "heddle.toml")
@@ -71,7 +71,7 @@ fn assert_reported(text: &str, expected: &str) {
 
 #[test]
 fn parses_host_network_and_port_keys() {
-    let config = parse(FULL).unwrap();
+    let config = parse(FULL_CONFIG).unwrap();
     assert_eq!(config.host.workers, Workers::Cores(vec![2, 3]));
     assert_eq!(config.host.memory.bytes(), 256 << 20);
     assert_eq!(config.host.metrics, None);

@@ -31,7 +31,7 @@ fn conflict_message(text: &str, line: usize, column: usize, key: &str) -> String
 
 #[test]
 fn parses_underlay_peer_overlay_and_remote_endpoint_settings() {
-    let config = parse(FULL).unwrap();
+    let config = parse(FULL_CONFIG).unwrap();
     let underlay = config.underlay.unwrap();
     assert_eq!(underlay.address, Some("192.0.2.11".parse().unwrap()));
     assert_eq!(underlay.advertise, Some("198.51.100.7".parse().unwrap()));
@@ -228,10 +228,10 @@ fn ports_and_parent_devices_must_not_reuse_the_name_of_a_peer_or_the_underlay() 
     assert!(message.contains("a peer"), "{message}");
     conflict_message(&port("eth0", "kind = \"memory\""), 27, 8, "port[1].name");
     conflict_message(&port("x", "kind = \"device\"\ndevice = \"eth0\""), 30, 10, "port[1].device");
-    let lan = |lines| with_tables(&bridge("x", lines));
-    conflict_message(&lan("parent = \"b\""), 29, 10, "network[1].parent");
-    assert!(parse(&lan("parent = \"eth0\"")).is_ok());
-    conflict_message(&lan("parent = \"eth0\"\nio = \"af_xdp\""), 30, 6, "network[1].io");
+    let with_bridge = |lines| with_tables(&bridge("x", lines));
+    conflict_message(&with_bridge("parent = \"b\""), 29, 10, "network[1].parent");
+    assert!(parse(&with_bridge("parent = \"eth0\"")).is_ok());
+    conflict_message(&with_bridge("parent = \"eth0\"\nio = \"af_xdp\""), 30, 6, "network[1].io");
 }
 
 #[test]
@@ -247,9 +247,9 @@ fn remote_addresses_must_be_free_and_in_a_subnet() {
     assert_eq!(address("10.0.9.2"), "an address not used by port `p`");
     address("10.0.9.255");
     address("10.0.9.70/25");
-    let mac = |mac: &str| assert_invalid(&format!("mac = \"{mac}\""), 7, "mac");
-    assert_eq!(mac("02:00:00:00:00:02"), "a MAC address not used by port `p`");
-    assert!(mac("02:42:0a:00:09:01").contains("the gateway's"));
+    let mac_conflict = |mac: &str| assert_invalid(&format!("mac = \"{mac}\""), 7, "mac");
+    assert_eq!(mac_conflict("02:00:00:00:00:02"), "a MAC address not used by port `p`");
+    assert!(mac_conflict("02:42:0a:00:09:01").contains("the gateway's"));
     let message = assert_invalid("address = [\"10.0.9.7\", \"10.0.9.7\"]", 24, "address[1]");
     assert_eq!(message, "each address of this remote listed once");
     assert_rejected(&overlay("", "", ""), 22, 1, "remote[0].address", Kind::MissingKey);
@@ -276,8 +276,8 @@ fn remote_endpoints_must_refer_to_an_existing_peer_and_overlay() {
     assert_eq!(problem.advice, "did you mean `web`?");
     let problem = assert_rejected(&remote("web", "x"), 28, 8, "remote[1].peer", Kind::Conflict);
     assert_eq!((&*problem.expected, &*problem.advice), ("the name of a peer", "did you mean `b`?"));
-    let on_bridge = remote("lan", "c") + "\n" + &bridge("lan", "");
-    assert_eq!(conflict_message(&on_bridge, 27, 11, "remote[1].network"), "an overlay network");
+    let bridge_remote = remote("lan", "c") + "\n" + &bridge("lan", "");
+    assert_eq!(conflict_message(&bridge_remote, 27, 11, "remote[1].network"), "an overlay network");
     // An invalid peer is not also reported as missing.
     let text = remote("web", "c").replace("192.0.2.13", "192.0.2.12");
     assert_eq!(problems(&text).len(), 1);

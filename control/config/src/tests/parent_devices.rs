@@ -2,7 +2,7 @@
 
 use dataplane::wire::vlan::Vid;
 
-use super::rejected::memory;
+use super::rejected::memory_port;
 use super::*;
 
 /// A network with the parent `eth1` and extra `lines`.
@@ -24,7 +24,7 @@ fn conflict_message(text: &str, key: &str) -> String {
 
 #[test]
 fn parses_each_port_kind() {
-    let config = parse(FULL).unwrap();
+    let config = parse(FULL_CONFIG).unwrap();
     let (netns, name) = (Netns::Name("db".to_owned()), "eth0".to_owned());
     assert_eq!(config.ports[2].device, Device::Veth { netns, name, io: Io::AfXdp });
     let device = Device::Existing { netns: None, name: "vm0".to_owned(), io: Io::Auto };
@@ -38,7 +38,7 @@ fn parses_each_port_kind() {
 
 #[test]
 fn parses_untagged_vlan_and_trunk_parents() {
-    let config = parse(FULL).unwrap();
+    let config = parse(FULL_CONFIG).unwrap();
     let [_, _, lan10, trunked, untagged, _] = &config.networks[..] else { panic!("six networks") };
     let parent = |device: &str, io, lan| {
         let (device, kind) = (device.to_owned(), ParentKind::Macvlan);
@@ -60,7 +60,7 @@ fn parses_untagged_vlan_and_trunk_parents() {
 
 #[test]
 fn default_route_prefers_a_reserved_router_address_to_the_gateway() {
-    let config = parse(FULL).unwrap();
+    let config = parse(FULL_CONFIG).unwrap();
     let next_hops = |network: usize| -> Vec<String> {
         config.networks[network].next_hops().map(|address| address.to_string()).collect()
     };
@@ -68,12 +68,12 @@ fn default_route_prefers_a_reserved_router_address_to_the_gateway() {
     assert_eq!(next_hops(0), [""; 0]);
     assert_eq!(next_hops(2), ["192.168.10.1"]);
     assert_eq!(next_hops(4), ["192.168.57.1", "fd00:57::1", "192.168.57.11"]);
-    let router = |reserved: &str| {
+    let first_next_hop = |reserved: &str| {
         let config = parse(&format!("{WEB}reserved = {{ {reserved} }}")).unwrap();
         config.networks[0].next_hops().next().unwrap().to_string()
     };
-    assert_eq!(router("r = \"10.0.9.9\""), "10.0.9.1");
-    assert_eq!(router("router = \"10.0.9.9\""), "10.0.9.9");
+    assert_eq!(first_next_hop("r = \"10.0.9.9\""), "10.0.9.1");
+    assert_eq!(first_next_hop("router = \"10.0.9.9\""), "10.0.9.9");
     let text = format!("{WEB}reserved = {{ router6 = \"10.0.9.9\" }}");
     assert!(conflict_message(&text, "network[0].reserved.router6").starts_with("an IPv6 address"));
 }
@@ -95,13 +95,13 @@ fn keys_of_other_drivers_and_port_kinds_are_rejected() {
     assert_rejected(&bridge("n", "io = \"auto\""), 4, "network[0].io", Kind::Conflict);
     let without_parent = "[[network]]\nname = \"n\"\ndriver = \"vlan\"\nvlan = 10";
     assert_rejected(without_parent, 1, "network[0].parent", Kind::MissingKey);
-    assert_rejected(&memory("io = \"auto\""), 10, "port[0].io", Kind::Conflict);
-    let tap = memory("netns = \"n\"\nio = \"af_xdp\"").replace("\"memory\"", "\"tap\"");
+    assert_rejected(&memory_port("io = \"auto\""), 10, "port[0].io", Kind::Conflict);
+    let tap = memory_port("netns = \"n\"\nio = \"af_xdp\"").replace("\"memory\"", "\"tap\"");
     let problem = assert_rejected(&tap, 11, "port[0].io", Kind::Conflict);
     assert_eq!(problem.expected, "`io` only for kind = \"veth\" or \"device\"");
-    let veth = memory("").replace("\"memory\"", "\"veth\"");
+    let veth = memory_port("").replace("\"memory\"", "\"veth\"");
     assert_rejected(&veth, 6, "port[0].netns", Kind::MissingKey);
-    let device = memory("").replace("\"memory\"", "\"device\"");
+    let device = memory_port("").replace("\"memory\"", "\"device\"");
     assert_rejected(&device, 6, "port[0].device", Kind::MissingKey);
 }
 
@@ -161,9 +161,9 @@ fn networks_on_one_parent_must_agree_on_the_io_backend() {
     let network = |vid: u16, io: &str| {
         with_parent(&format!("n{vid}"), "vlan", &format!("vlan = {vid}\nio = \"{io}\""))
     };
-    let auto = network(1, "auto") + &network(2, "af_xdp") + &network(3, "auto");
-    parse(&(auto.clone() + &network(4, "af_xdp"))).unwrap();
-    let message = conflict_message(&(auto + &network(4, "af_packet")), "network[3].io");
+    let shared_parent = network(1, "auto") + &network(2, "af_xdp") + &network(3, "auto");
+    parse(&(shared_parent.clone() + &network(4, "af_xdp"))).unwrap();
+    let message = conflict_message(&(shared_parent + &network(4, "af_packet")), "network[3].io");
     assert_eq!(message, "`af_xdp`, which network `n2` sets for eth1");
     let text = network(1, "udp");
     assert_rejected(&text, 6, 6, "network[0].io", Kind::BadValue);
@@ -206,21 +206,21 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
 
 #[test]
 fn af_xdp_parent_device_rejects_trunks_and_networks_without_anti_spoofing() {
-    let xdp = with_parent("xdp", "vlan", "vlan = 10\nio = \"af_xdp\"");
+    let xdp_network = with_parent("xdp", "vlan", "vlan = 10\nio = \"af_xdp\"");
     let trunk = with_parent("trunk", "vlan", "trunk = [20]");
     let no_anti_spoof = with_parent("open", "bridge", "anti_spoof = false");
-    parse(&(xdp.clone() + &with_parent("more", "vlan", "vlan = 11"))).unwrap();
+    parse(&(xdp_network.clone() + &with_parent("more", "vlan", "vlan = 11"))).unwrap();
     parse(&(trunk.clone() + &no_anti_spoof)).unwrap();
-    parse(&(xdp.replace("af_xdp", "af_packet") + &trunk + &no_anti_spoof)).unwrap();
+    parse(&(xdp_network.replace("af_xdp", "af_packet") + &trunk + &no_anti_spoof)).unwrap();
     let needs_known_macs = "known MAC addresses only, since network `xdp` uses af_xdp on eth1";
     let needs_af_packet = "`af_packet` or `auto`, since any MAC address may appear on";
     let cases = [(trunk, "trunk", "trunk"), (no_anti_spoof, "anti_spoof", "open")];
     for (network, key, name) in cases {
         assert_eq!(
-            conflict_message(&format!("{xdp}{network}"), &format!("network[1].{key}")),
+            conflict_message(&format!("{xdp_network}{network}"), &format!("network[1].{key}")),
             needs_known_macs
         );
-        let message = conflict_message(&format!("{network}{xdp}"), "network[1].io");
+        let message = conflict_message(&format!("{network}{xdp_network}"), "network[1].io");
         assert_eq!(message, format!("{needs_af_packet} network `{name}`"));
         let text = network + "io = \"af_xdp\"\n";
         assert_eq!(
@@ -247,16 +247,16 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
         };
         (0..count).map(port).collect()
     };
-    let with_io =
+    let config_with_io =
         |io: &str, count| network(1, &format!("io = \"{io}\"")) + &network(2, "") + &ports(count);
-    parse(&with_io("af_xdp", 4094)).unwrap();
-    parse(&with_io("af_packet", 4095)).unwrap();
-    parse(&with_io("auto", 4095)).unwrap();
-    let message = conflict_message(&with_io("af_xdp", 4095), "port[4094].network");
+    parse(&config_with_io("af_xdp", 4094)).unwrap();
+    parse(&config_with_io("af_packet", 4095)).unwrap();
+    parse(&config_with_io("auto", 4095)).unwrap();
+    let message = conflict_message(&config_with_io("af_xdp", 4095), "port[4094].network");
     assert_eq!(message, "at most 4096 MAC addresses on eth1, which uses af_xdp");
     // The limit also applies if a network is added after the ports, as happens at run time.
     let validator_with = |io: &str, count| {
-        let config = parse(&with_io(io, count)).unwrap();
+        let config = parse(&config_with_io(io, count)).unwrap();
         let mut validator = ObjectValidator::default();
         config.networks.iter().for_each(|network| validator.add_network(network).unwrap());
         config.ports.iter().for_each(|port| validator.add_port(port).unwrap());

@@ -23,7 +23,7 @@ fn port(lines: &str) -> String {
 }
 
 /// An otherwise valid configuration with `lines` in an in-memory port, starting at line 10.
-pub(super) fn memory(lines: &str) -> String {
+pub(super) fn memory_port(lines: &str) -> String {
     port(&format!("kind = \"memory\"\n{lines}"))
 }
 
@@ -63,27 +63,27 @@ fn reserved_keys_are_reported_as_unsupported() {
 
 #[test]
 fn wrong_types_units_and_ranges_are_rejected() {
-    let reject = |line: &str, column, key: &str, kind| {
+    let assert_invalid = |line: &str, column, key: &str, kind| {
         assert_rejected(&network(line), 4, column, &format!("network[0].{key}"), kind)
     };
-    reject("internal = \"yes\"", 12, "internal", Kind::WrongType);
-    reject("subnets = [1]", 12, "subnets[0]", Kind::WrongType);
-    reject("subnets = [\"10.0.9.0\"]", 12, "subnets[0]", Kind::BadValue);
-    reject("subnets = [\"224.0.0.0/4\"]", 12, "subnets[0]", Kind::BadValue);
-    reject("subnets = [\"0.0.0.0/0\"]", 12, "subnets[0]", Kind::BadValue);
-    reject("subnets = [\"fe80::/64\"]", 12, "subnets[0]", Kind::BadValue);
-    reject("mtu = 67", 7, "mtu", Kind::BadValue);
-    reject("mtu = 65536", 7, "mtu", Kind::BadValue);
-    reject("mtu = 99999999999999999999999", 7, "mtu", Kind::BadValue);
-    reject("mtu = -1", 7, "mtu", Kind::BadValue);
-    reject("mtu = \"big\"", 7, "mtu", Kind::WrongType);
-    reject("ageing = \"0s\"", 10, "ageing", Kind::BadValue);
-    reject("mac_limit = 0", 13, "mac_limit", Kind::BadValue);
-    reject("multicast_snooping = 1", 22, "multicast_snooping", Kind::WrongType);
+    assert_invalid("internal = \"yes\"", 12, "internal", Kind::WrongType);
+    assert_invalid("subnets = [1]", 12, "subnets[0]", Kind::WrongType);
+    assert_invalid("subnets = [\"10.0.9.0\"]", 12, "subnets[0]", Kind::BadValue);
+    assert_invalid("subnets = [\"224.0.0.0/4\"]", 12, "subnets[0]", Kind::BadValue);
+    assert_invalid("subnets = [\"0.0.0.0/0\"]", 12, "subnets[0]", Kind::BadValue);
+    assert_invalid("subnets = [\"fe80::/64\"]", 12, "subnets[0]", Kind::BadValue);
+    assert_invalid("mtu = 67", 7, "mtu", Kind::BadValue);
+    assert_invalid("mtu = 65536", 7, "mtu", Kind::BadValue);
+    assert_invalid("mtu = 99999999999999999999999", 7, "mtu", Kind::BadValue);
+    assert_invalid("mtu = -1", 7, "mtu", Kind::BadValue);
+    assert_invalid("mtu = \"big\"", 7, "mtu", Kind::WrongType);
+    assert_invalid("ageing = \"0s\"", 10, "ageing", Kind::BadValue);
+    assert_invalid("mac_limit = 0", 13, "mac_limit", Kind::BadValue);
+    assert_invalid("multicast_snooping = 1", 22, "multicast_snooping", Kind::WrongType);
     let text = bridge("n", "parent = \"eth1\"\nmulticast_snooping = true");
     assert_rejected(&text, 5, 22, "network[0].multicast_snooping", Kind::Conflict);
-    reject("reserved = [\"10.0.0.1\"]", 12, "reserved", Kind::WrongType);
-    let problem = reject("ageing = \"300\"", 10, "ageing", Kind::BadValue);
+    assert_invalid("reserved = [\"10.0.0.1\"]", 12, "reserved", Kind::WrongType);
+    let problem = assert_invalid("ageing = \"300\"", 10, "ageing", Kind::BadValue);
     assert!(problem.advice.contains("has no unit"));
     assert_rejected("[host]\nmemory = \"63MiB\"", 2, 10, "host.memory", Kind::BadValue);
     assert_rejected("[host]\nstate = \"var\"", 2, 9, "host.state", Kind::BadValue);
@@ -121,7 +121,7 @@ fn gateways_ranges_and_reservations_must_fit_the_subnets() {
 #[test]
 fn invalid_port_values_are_rejected() {
     let assert_invalid = |line: &str, column, key: &str, kind| {
-        assert_rejected(&memory(line), 10, column, &format!("port[0].{key}"), kind)
+        assert_rejected(&memory_port(line), 10, column, &format!("port[0].{key}"), kind)
     };
     let ipv4 = ["10.0.8.1", "10.0.9.1/24", "10.0.9.0", "10.0.9.255", "10.0.9.9", "10.0.9.7/25"];
     for value in ipv4.into_iter().chain(["fd00:9::", "fd00:9::1/64", "fd00:8::2"]) {
@@ -157,8 +157,8 @@ fn invalid_port_values_are_rejected() {
 #[test]
 fn duplicate_names_addresses_and_devices_are_rejected() {
     let problems_of_two = |first_keys: &str, second_keys: &str| {
-        let second = format!("\n[[port]]\nnetwork = \"web\"\n{second_keys}");
-        problems(&(port(first_keys) + &second))
+        let second_port = format!("\n[[port]]\nnetwork = \"web\"\n{second_keys}");
+        problems(&(port(first_keys) + &second_port))
     };
     let tap = "kind = \"tap\"\nnetns = \"n\"\naddress = \"10.0.9.2\"\nmac = \"02:00:00:00:00:01\"";
     let errors = problems_of_two(tap, &format!("name = \"p\"\n{tap}"));

@@ -17,15 +17,15 @@ enum Mutation {
     Value(usize, String),
 }
 
-/// Generates the example configuration [`FULL`] with at least one random mutation.
+/// Generates the example configuration [`FULL_CONFIG`] with at least one random mutation.
 pub(super) fn mutated_config(max_mutations: usize) -> impl Strategy<Value = String> {
     let mutations = prop::collection::vec(mutation(), 1..=max_mutations);
-    mutations.prop_map(|mutations| mutations.iter().fold(FULL.to_owned(), mutate))
+    mutations.prop_map(|mutations| mutations.iter().fold(FULL_CONFIG.to_owned(), mutate))
 }
 
 fn mutation() -> impl Strategy<Value = Mutation> {
-    let position = || 0..FULL.chars().count();
-    let line = || 0..FULL.lines().count();
+    let position = || 0..FULL_CONFIG.chars().count();
+    let line = || 0..FULL_CONFIG.lines().count();
     let fragment = prop_oneof![
         1 => "[\\[\\]{}=\"',.#\n\u{0}é0-9a-z]{1,8}",
         5 => "\\[\\[(network|port|peer|remote)\\]\\]\n|\"\"\"",
@@ -98,8 +98,8 @@ fn parse_and_check(text: &str) -> Result<(), TestCaseError> {
 
 #[test]
 fn networks_and_ports_round_trip_through_json() {
-    assert!(parse(FULL).is_ok());
-    parse_and_check(FULL).unwrap();
+    assert!(parse(FULL_CONFIG).is_ok());
+    parse_and_check(FULL_CONFIG).unwrap();
 }
 
 proptest! {

@@ -9,12 +9,12 @@ use proptest::prelude::*;
 use super::robust::mutated_config;
 use super::*;
 use crate::document::Node;
-use crate::file::{ROOT, read};
+use crate::file::{ROOT, read_config};
 use crate::schema::KeySpec;
 use crate::schema::shape::Shape;
 
-/// A configuration with the keys that the example [`FULL`] lacks.
-const OTHER_KEYS: &str = r#"
+/// A configuration with the keys that the example [`FULL_CONFIG`] lacks.
+const EXTRA_KEYS_CONFIG: &str = r#"
 [host]
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
@@ -129,13 +129,13 @@ static VALIDATOR: LazyLock<Validator> = LazyLock::new(|| {
 });
 
 fn examples() -> [Value; 2] {
-    [FULL, OTHER_KEYS].map(|text| toml::from_str(text).unwrap())
+    [FULL_CONFIG, EXTRA_KEYS_CONFIG].map(|text| toml::from_str(text).unwrap())
 }
 
 /// The key, kind and "expected" text of each error that the reader reports.
 fn problems(document: &Value) -> Vec<(String, Kind, String)> {
     let mut problems = Vec::new();
-    read(&Node::from_json(document.clone()), &mut problems);
+    read_config(&Node::from_json(document.clone()), &mut problems);
     problems.into_iter().map(|p| (p.key.to_string(), p.kind, p.expected)).collect()
 }
 
@@ -202,7 +202,7 @@ fn config_parser_and_json_schema_accept_the_same_values_for_each_setting() {
     let wrong_type_values = json!([1.5, null, true, -1, "\u{1}", [[]], { "\u{1}": 1.5 }]);
     for example in examples() {
         for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
-            let mut rejections = 0;
+            let mut rejection_count = 0;
             for value in wrong_type_values.as_array().unwrap() {
                 let document = with_value(&example, &pointer, value.clone());
                 let is_type_error =
@@ -213,9 +213,9 @@ fn config_parser_and_json_schema_accept_the_same_values_for_each_setting() {
                     true => assert!(!reader_rejects, "only the reader refuses {case}"),
                     false => assert!(!problems.is_empty(), "only the schema refuses {case}"),
                 }
-                rejections += usize::from(reader_rejects);
+                rejection_count += usize::from(reader_rejects);
             }
-            assert!(rejections > 2, "{pointer} is not read");
+            assert!(rejection_count > 2, "{pointer} is not read");
             assert_values_agree(&example, key.shape, &pointer);
         }
     }
@@ -258,21 +258,21 @@ fn assert_values_agree(example: &Value, shape: Shape, pointer: &str) {
 fn omitted_keys_equal_their_documented_defaults() {
     let config = |document: &Value| {
         let mut problems = Vec::new();
-        let config = read(&Node::from_json(document.clone()), &mut problems);
+        let config = read_config(&Node::from_json(document.clone()), &mut problems);
         problems.is_empty().then_some(config)
     };
     let mut mismatches: Vec<&KeySpec> = Vec::new();
-    let mut matches_default = Vec::new();
+    let mut verified_keys = Vec::new();
     for example in examples() {
         for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
             let Some(default) = key.default else { continue };
             let with_default = config(&with_value(&example, &pointer, default()));
             let without_value = config(&without_key(&example, &pointer));
             let is_equivalent = with_default.is_some() && with_default == without_value;
-            if is_equivalent { matches_default.push(key) } else { mismatches.push(key) }
+            if is_equivalent { verified_keys.push(key) } else { mismatches.push(key) }
         }
     }
-    mismatches.retain(|key| !matches_default.iter().any(|other| std::ptr::eq(*other, *key)));
+    mismatches.retain(|key| !verified_keys.iter().any(|other| std::ptr::eq(*other, *key)));
     assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 

@@ -79,15 +79,15 @@ fn service_requires_ports_and_each_backend_either_an_endpoint_or_an_address() {
 
 #[test]
 fn a_dns_round_robin_service_needs_a_port_only_for_its_health_check() {
-    let text = |extra: &str| {
+    let dnsrr_config = |extra: &str| {
         service(&format!("mode = \"dnsrr\"\nbackends = [{{ endpoint = \"b\" }}]\n{extra}"))
     };
     for extra in ["", "ports = []", "health = { check = \"tcp\", port = 81 }"] {
-        let service = parse(&text(extra)).unwrap().services.remove(0);
+        let service = parse(&dnsrr_config(extra)).unwrap().services.remove(0);
         assert!(service.ports.is_empty() && !service.is_container_port());
         assert_eq!(Service::from_stored(service.to_json()).unwrap(), *service);
     }
-    let without_port = text("health = { check = \"tcp\" }");
+    let without_port = dnsrr_config("health = { check = \"tcp\" }");
     assert_rejected(&without_port, 5, 1, "service[0].ports", Kind::MissingKey);
 }
 

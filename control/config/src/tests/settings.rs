@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn parses_every_cluster_setting() {
-    let Cluster { listen, join, .. } = parse(FULL).unwrap().cluster;
+    let Cluster { listen, join, .. } = parse(FULL_CONFIG).unwrap().cluster;
     assert_eq!(listen, Some(([192, 0, 2, 11], 7000).into()));
     let join: Vec<_> = join.iter().map(ToString::to_string).collect();
     assert_eq!(join, ["192.0.2.10:7946", "manager.example:7000"]);
@@ -19,9 +19,9 @@ fn parses_every_cluster_setting() {
     let Cluster { listen, join, .. } = parse(text).unwrap().cluster;
     assert_eq!(listen.unwrap().to_string(), "[2001:db8::11]:7946");
     assert_eq!(join, ["manager".parse().unwrap()]);
-    let custom = parse("[cluster]\nport = 7950\njoin = [\"a\", \"b:7000\"]").unwrap().cluster;
-    assert_eq!(custom.address([192, 0, 2, 11].into()).to_string(), "192.0.2.11:7950");
-    assert_eq!(custom.join, ["a:7950", "a:7946", "b:7000"].map(|seed| seed.parse().unwrap()));
+    let custom_port = parse("[cluster]\nport = 7950\njoin = [\"a\", \"b:7000\"]").unwrap().cluster;
+    assert_eq!(custom_port.address([192, 0, 2, 11].into()).to_string(), "192.0.2.11:7950");
+    assert_eq!(custom_port.join, ["a:7950", "a:7946", "b:7000"].map(|seed| seed.parse().unwrap()));
 }
 
 #[test]
@@ -65,14 +65,14 @@ fn parses_every_encryption_setting() {
     let (cipher, udp_encap) = (Cipher::Aes256Gcm, Some(true));
     let policy = KeyPolicy { cipher, udp_encap, time, packets: 1_000_000, bytes: 1 << 40 };
     let expected = Encryption { port: 7000, policy };
-    assert_eq!(parse(FULL).unwrap().encryption, expected);
+    assert_eq!(parse(FULL_CONFIG).unwrap().encryption, expected);
 }
 
 #[test]
 fn absent_encryption_settings_get_their_defaults() {
     let default = Encryption { port: 7947, policy: KeyPolicy::default() };
-    let auto = "[encryption]\nrotate = { packets = \"auto\", bytes = \"auto\" }";
-    for text in ["", "[encryption]", "[encryption]\nrotate = {}", auto] {
+    let auto_limits = "[encryption]\nrotate = { packets = \"auto\", bytes = \"auto\" }";
+    for text in ["", "[encryption]", "[encryption]\nrotate = {}", auto_limits] {
         assert_eq!(parse(text).unwrap().encryption, default, "{text}");
     }
 }

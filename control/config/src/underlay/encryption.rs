@@ -82,10 +82,10 @@ const KEY_AGE: Format<Interval> = Format::new(DURATION, |node| {
     values::parse_in_range(node, "a duration such as \"12h\"", range, "from \"1s\" to \"30d\"")
 });
 
-const PACKETS: Format<u64> = integer!(1, MAX_PACKETS);
+const PACKET_LIMIT: Format<u64> = integer!(1, MAX_PACKETS);
 const PACKETS_OR_AUTO: Format<Option<u64>> =
-    Format::new(Shape::AnyOf(&[AUTO, PACKETS.shape]), |node| {
-        values::parse_or_auto(node, PACKETS.parse)
+    Format::new(Shape::AnyOf(&[AUTO, PACKET_LIMIT.shape]), |node| {
+        values::parse_or_auto(node, PACKET_LIMIT.parse)
     });
 
 const BYTES_OR_AUTO: Format<Option<Size>> = Format::new(Shape::AnyOf(&[AUTO, SIZE]), |node| {

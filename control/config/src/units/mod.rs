@@ -61,9 +61,9 @@ const SIZE_UNITS: [Unit; 9] = [
     ("kB", 1_000),
     ("B", 1),
 ];
-const SIZE_NAMES: &str = "B, KiB, MiB, GiB, TiB, kB, MB, GB and TB";
+const SIZE_UNIT_NAMES: &str = "B, KiB, MiB, GiB, TiB, kB, MB, GB and TB";
 
-const BIT_RATES: [Unit; 5] = [
+const BIT_RATE_UNITS: [Unit; 5] = [
     ("Tbps", 1_000_000_000_000),
     ("Gbps", 1_000_000_000),
     ("Mbps", 1_000_000),
@@ -72,7 +72,7 @@ const BIT_RATES: [Unit; 5] = [
 ];
 const BIT_RATE_NAMES: &str = "bps, kbps, Mbps, Gbps and Tbps";
 
-const PACKET_RATES: [Unit; 3] = [("Mpps", 1_000_000), ("kpps", 1_000), ("pps", 1)];
+const PACKET_RATE_UNITS: [Unit; 3] = [("Mpps", 1_000_000), ("kpps", 1_000), ("pps", 1)];
 const PACKET_RATE_NAMES: &str = "pps, kpps and Mpps";
 
 /// A length of time, to the nanosecond, up to 584 years: `"30s"`, `"2h11m"`, `"500ms"`.
@@ -106,7 +106,7 @@ impl FromStr for Interval {
             if scale >= previous_scale {
                 return Err(BadUnit::Order { text: text.to_owned() });
             }
-            total = total.checked_add(value).ok_or_else(|| too_large(text))?;
+            total = total.checked_add(value).ok_or_else(|| overflow_error(text))?;
             (rest, previous_scale) = (after, scale);
             if rest.is_empty() {
                 return Ok(Self(total));
@@ -120,11 +120,11 @@ impl fmt::Display for Interval {
         if self.0 == 0 {
             return f.write_str("0s");
         }
-        let mut rest = self.0;
+        let mut remaining_ns = self.0;
         for (name, scale) in TIME_UNITS {
-            if rest >= scale {
-                write!(f, "{}{name}", rest / scale)?;
-                rest %= scale;
+            if remaining_ns >= scale {
+                write!(f, "{}{name}", remaining_ns / scale)?;
+                remaining_ns %= scale;
             }
         }
         Ok(())
@@ -163,15 +163,15 @@ macro_rules! quantity {
 
 quantity!(
     /// An amount of memory in bytes: `"64KiB"`, `"512MiB"`.
-    Size, bytes, SIZE_UNITS, spelling::size, SIZE_NAMES
+    Size, bytes, SIZE_UNITS, spelling::size_scale, SIZE_UNIT_NAMES
 );
 quantity!(
     /// A rate in bits per second: `"1Gbps"`.
-    BitRate, bits_per_second, BIT_RATES, spelling::bit_rate, BIT_RATE_NAMES
+    BitRate, bits_per_second, BIT_RATE_UNITS, spelling::bit_rate_scale, BIT_RATE_NAMES
 );
 quantity!(
     /// A rate in packets per second: `"1000pps"`.
-    PacketRate, packets_per_second, PACKET_RATES, spelling::packet_rate, PACKET_RATE_NAMES
+    PacketRate, packets_per_second, PACKET_RATE_UNITS, spelling::packet_rate_scale, PACKET_RATE_NAMES
 );
 
 /// Parses one number with its unit from the start of `rest`. Returns the value in the smallest
@@ -182,14 +182,14 @@ fn parse_quantity<'t>(
     parse_unit: fn(&str) -> Option<UnitScale>,
     names: &'static str,
 ) -> Result<(u64, u64, &'t str), BadUnit> {
-    let digits = |rest: &'t str| {
+    let split_digits = |rest: &'t str| {
         rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()))
     };
-    let (integer, rest) = digits(rest);
+    let (integer, rest) = split_digits(rest);
     if integer.is_empty() {
         return Err(BadUnit::NoNumber { text: text.to_owned() });
     }
-    let (fraction, rest) = rest.strip_prefix('.').map_or(("", rest), digits);
+    let (fraction, rest) = rest.strip_prefix('.').map_or(("", rest), split_digits);
     if rest.starts_with(['.', ',']) {
         return Err(BadUnit::Fraction { text: text.to_owned() });
     }
@@ -214,14 +214,14 @@ fn parse_quantity<'t>(
     let integer = integer.parse::<u64>().ok();
     let value =
         integer.and_then(|integer| integer.checked_mul(scale)?.checked_add(scaled_fraction));
-    Ok((value.ok_or_else(|| too_large(text))?, scale, rest.trim_start_matches(' ')))
+    Ok((value.ok_or_else(|| overflow_error(text))?, scale, rest.trim_start_matches(' ')))
 }
 
 fn unknown_unit(text: &str, unit: &str, units: &'static str) -> BadUnit {
     BadUnit::UnknownUnit { text: text.to_owned(), unit: unit.to_owned(), units }
 }
 
-fn too_large(text: &str) -> BadUnit {
+fn overflow_error(text: &str) -> BadUnit {
     BadUnit::TooLarge { text: text.to_owned() }
 }
 

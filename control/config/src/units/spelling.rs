@@ -9,15 +9,15 @@ pub(super) enum UnitScale {
 }
 
 pub(super) fn time(unit: &str) -> Option<UnitScale> {
-    const SECOND: u64 = 1_000_000_000;
+    const SECOND_NS: u64 = 1_000_000_000;
     if unit == "M" {
         return Some(UnitScale::Ambiguous("minutes (`min`) or months".to_owned()));
     }
     Some(UnitScale::Factor(match &*unit.to_lowercase() {
-        "d" | "day" | "days" => 86_400 * SECOND,
-        "h" | "hr" | "hour" | "hours" => 3_600 * SECOND,
-        "m" | "min" | "mins" | "minute" | "minutes" => 60 * SECOND,
-        "s" | "sec" | "secs" | "second" | "seconds" => SECOND,
+        "d" | "day" | "days" => 86_400 * SECOND_NS,
+        "h" | "hr" | "hour" | "hours" => 3_600 * SECOND_NS,
+        "m" | "min" | "mins" | "minute" | "minutes" => 60 * SECOND_NS,
+        "s" | "sec" | "secs" | "second" | "seconds" => SECOND_NS,
         "ms" | "msec" => 1_000_000,
         "us" | "µs" | "usec" => 1_000,
         "ns" | "nsec" => 1,
@@ -27,15 +27,15 @@ pub(super) fn time(unit: &str) -> Option<UnitScale> {
 
 /// Parses a size unit. Exact SI spellings are powers of 1,000; all others are powers of 1,024, as
 /// for Docker and tc.
-pub(super) fn size(unit: &str) -> Option<UnitScale> {
+pub(super) fn size_scale(unit: &str) -> Option<UnitScale> {
     let (power, rest) = split_prefix(unit);
     let base: u64 = if matches!(unit, "kB" | "MB" | "GB" | "TB") { 1000 } else { 1024 };
-    let rest = rest.to_ascii_lowercase();
-    let is_size = rest == "b" || power > 0 && matches!(&*rest, "" | "i" | "ib");
+    let suffix = rest.to_ascii_lowercase();
+    let is_size = suffix == "b" || power > 0 && matches!(&*suffix, "" | "i" | "ib");
     is_size.then(|| UnitScale::Factor(base.pow(power)))
 }
 
-pub(super) fn bit_rate(unit: &str) -> Option<UnitScale> {
+pub(super) fn bit_rate_scale(unit: &str) -> Option<UnitScale> {
     let (power, rest) = split_prefix(unit);
     if matches!(unit, "mbps" | "gbps" | "tbps") || rest == "BPS" {
         let prefix = ["", "k", "M", "G", "T"].get(power as usize)?;
@@ -43,9 +43,9 @@ pub(super) fn bit_rate(unit: &str) -> Option<UnitScale> {
             "bytes per second, as for tc (`{prefix}B/s`), or bits (`{prefix}bit`)"
         )));
     }
-    let binary_rest = rest.strip_prefix(['i', 'I']).filter(|_| power > 0);
-    let (base, rest): (u64, _) = binary_rest.map_or((1000, rest), |rest| (1024, rest));
-    let bits = match rest {
+    let binary_suffix = rest.strip_prefix(['i', 'I']).filter(|_| power > 0);
+    let (base, rest): (u64, _) = binary_suffix.map_or((1000, rest), |rest| (1024, rest));
+    let bits_per_unit = match rest {
         "Bps" | "B/s" => 8,
         "bps" | "b/s" => 1,
         // A bare prefix such as `10M` means bits per second, as in Kubernetes' bandwidth annotations.
@@ -53,10 +53,10 @@ pub(super) fn bit_rate(unit: &str) -> Option<UnitScale> {
         _ if matches!(&*rest.to_ascii_lowercase(), "bit" | "bit/s" | "bits/s") => 1,
         _ => return None,
     };
-    Some(UnitScale::Factor(bits * base.pow(power)))
+    Some(UnitScale::Factor(bits_per_unit * base.pow(power)))
 }
 
-pub(super) fn packet_rate(unit: &str) -> Option<UnitScale> {
+pub(super) fn packet_rate_scale(unit: &str) -> Option<UnitScale> {
     let (power, rest) = split_prefix(unit);
     (power <= 2 && rest.eq_ignore_ascii_case("pps")).then(|| UnitScale::Factor(1000_u64.pow(power)))
 }

@@ -43,10 +43,10 @@ pub struct ObjectValidator {
     published: PortClaims,
     parents: ParentIndex,
     pub(crate) tunnels: TunnelIndex,
-    remotes: usize,
+    remote_count: usize,
     /// The name of the port that uses each device.
-    devices: HashMap<DeviceKey, String>,
-    addresses: AddressOwners,
+    device_owners: HashMap<DeviceKey, String>,
+    ip_owners: AddressOwners,
 }
 
 impl ObjectValidator {
@@ -59,7 +59,7 @@ impl ObjectValidator {
     pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.peer_conflicts(peer);
         let port = self.ports.get(&peer.name).map(|port| format!("port `{port}`"));
-        let owner = port.or_else(|| self.parent_named(&peer.name));
+        let owner = port.or_else(|| self.describe_parent(&peer.name));
         problems.extend(owner.map(|owner| name_in_use(&peer.name, &owner)));
         problems_to_result(problems)?;
         self.tunnels.insert_peer(peer);
@@ -104,13 +104,13 @@ impl ObjectValidator {
         let name = &port.name;
         let name_problem = check_name("port", name, self.ports.contains(name), self.ports.len());
         let name_problem = name_problem.or_else(|| {
-            let owner = self.parent_named(name).or_else(|| self.tunnels.name_owner(name))?;
+            let owner = self.describe_parent(name).or_else(|| self.tunnels.name_owner(name))?;
             Some(name_in_use(name, &owner))
         });
         let mut problems =
             Vec::from_iter(name_problem.into_iter().chain(self.device_conflict(port)));
         if let Some(network) = self.referenced_network(&port.network, &mut problems) {
-            let (parent, owners) = (network.parent.as_ref(), &self.addresses);
+            let (parent, owners) = (network.parent.as_ref(), &self.ip_owners);
             problems.extend(parent.and_then(|parent| self.parents.port_conflict(network, parent)));
             problems.extend(port.mac.and_then(|mac| owners.mac_conflict(network, mac, "mac")));
             problems.extend(owners.conflicts(&port.addresses, network, "address", "port"));
@@ -128,7 +128,7 @@ impl ObjectValidator {
         problems.extend(self.published_port_conflict(service));
         if let Some(network) = self.referenced_network(&service.network, &mut problems) {
             problems.extend(service.conflicts(network));
-            problems.extend(self.addresses.conflicts(&vips(service), network, "vip", "service"));
+            problems.extend(self.ip_owners.conflicts(&vips(service), network, "vip", "service"));
         }
         problems_to_result(problems)?;
         self.insert_service(service);
@@ -138,7 +138,7 @@ impl ObjectValidator {
     /// Validates a remote against the other objects, and adds it.
     pub fn add_remote(&mut self, remote: &Remote) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
-        if self.remotes >= MAX_REMOTES {
+        if self.remote_count >= MAX_REMOTES {
             let expected = format!("at most {MAX_REMOTES} remotes");
             problems.push(name_conflict("network", &remote.network, expected));
         }
@@ -188,7 +188,7 @@ impl ObjectValidator {
             return vec![conflict("network", found, "an overlay network")];
         }
         let mut problems =
-            self.addresses.conflicts(&remote.addresses, network, "address", "remote");
+            self.ip_owners.conflicts(&remote.addresses, network, "address", "remote");
         problems.extend(self.tunnels.missing_keys(&remote.peer, network));
         // A default MAC address is derived from the IP address, so after an IP conflict a MAC conflict is not reported as well.
         if remote.mac.is_some() || problems.is_empty() {
@@ -196,7 +196,7 @@ impl ObjectValidator {
             let key = if remote.mac.is_some() { "mac" } else { "address" };
             problems.extend(match mac == gateway_mac(network) {
                 true => Some(conflict(key, mac, "a MAC address other than the gateway's")),
-                false => self.addresses.mac_conflict(network, mac, key),
+                false => self.ip_owners.mac_conflict(network, mac, key),
             });
         }
         problems
@@ -208,35 +208,35 @@ impl ObjectValidator {
             self.parents.insert_port(parent);
         }
         if let Some(key) = device_key(port) {
-            self.devices.insert(key, port.name.clone());
+            self.device_owners.insert(key, port.name.clone());
         }
         let owner = format!("port `{}`", port.name);
-        self.addresses.insert(&port.network, &port.addresses, port.mac, owner);
+        self.ip_owners.insert(&port.network, &port.addresses, port.mac, owner);
     }
 
     fn insert_remote(&mut self, remote: &Remote) {
-        self.remotes += 1;
+        self.remote_count += 1;
         let mac = self.remote_mac(remote);
-        self.addresses.insert(&remote.network, &remote.addresses, mac, format!("remote {remote}"));
+        self.ip_owners.insert(&remote.network, &remote.addresses, mac, format!("remote {remote}"));
     }
 
     fn remove_remote(&mut self, remote: &Remote) {
-        self.remotes -= 1;
+        self.remote_count -= 1;
         let mac = self.remote_mac(remote);
-        self.addresses.remove(&remote.network, &remote.addresses, mac);
+        self.ip_owners.remove(&remote.network, &remote.addresses, mac);
     }
 
     fn insert_service(&mut self, service: &Service) {
         self.services.insert(service.name.clone());
         let owner = service.title();
         service.ports.iter().for_each(|port| self.published.insert(*port, &owner));
-        self.addresses.insert(&service.network, &vips(service), None, owner);
+        self.ip_owners.insert(&service.network, &vips(service), None, owner);
     }
 
     fn remove_service(&mut self, service: &Service) {
         self.services.remove(&service.name);
         service.ports.iter().for_each(|port| self.published.remove(*port));
-        self.addresses.remove(&service.network, &vips(service), None);
+        self.ip_owners.remove(&service.network, &vips(service), None);
     }
 
     fn published_port_conflict(&self, service: &Service) -> Option<Problem> {
@@ -266,13 +266,13 @@ impl ObjectValidator {
             self.parents.remove_port(parent);
         }
         if let Some(key) = device_key(port) {
-            self.devices.remove(&key);
+            self.device_owners.remove(&key);
         }
-        self.addresses.remove(&port.network, &port.addresses, port.mac);
+        self.ip_owners.remove(&port.network, &port.addresses, port.mac);
     }
 
     /// If `name` is a network's parent device, returns a description of it for error messages.
-    fn parent_named(&self, name: &str) -> Option<String> {
+    fn describe_parent(&self, name: &str) -> Option<String> {
         self.parents.network_on(name).map(|network| format!("the parent of network `{network}`"))
     }
 
@@ -287,7 +287,7 @@ impl ObjectValidator {
     /// commands accept either.
     fn parent_device_conflict(&self, parent: &Parent) -> Option<Problem> {
         let device = &parent.device;
-        let expected = if let Some(port) = self.devices.get(&(None, device.clone())) {
+        let expected = if let Some(port) = self.device_owners.get(&(None, device.clone())) {
             format!("a device not used by port `{port}`")
         } else if self.ports.contains(device) {
             format!("a device whose name is not used by port `{device}`")
@@ -308,7 +308,7 @@ impl ObjectValidator {
     fn device_conflict(&self, port: &Port) -> Option<Problem> {
         let key = device_key(port)?;
         let (netns, name) = &key;
-        let expected = if let Some(owner) = self.devices.get(&key) {
+        let expected = if let Some(owner) = self.device_owners.get(&key) {
             let netns = netns.as_ref().map_or("heddle's namespace".to_owned(), Netns::to_string);
             format!("a device not used by port `{owner}` in {netns}")
         } else if let Some(network) = self.parents.network_on(name).filter(|_| netns.is_none()) {

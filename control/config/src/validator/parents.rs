@@ -21,34 +21,34 @@ pub(crate) struct ParentIndex(BTreeMap<String, ParentUsage>);
 #[derive(Debug, Clone, Default)]
 struct ParentUsage {
     /// The name of any one network on this parent device, for error messages.
-    any_network: String,
+    example_network: String,
     /// The explicit I/O backend, and the network that sets it.
-    io: Option<(Io, String)>,
+    explicit_io: Option<(Io, String)>,
     /// The number of MAC addresses: one gateway per network, and one per port.
     mac_count: usize,
     /// A network without anti-spoofing, on which any MAC address may appear.
     unrestricted_network: Option<String>,
     /// The network that owns the untagged frames.
-    untagged: Option<String>,
+    untagged_owner: Option<String>,
     /// The native VLAN, and the trunk that sets it.
     native: Option<(Vid, String)>,
     /// The network that owns each VLAN, not counting trunks.
-    vlans: BTreeMap<Vid, String>,
+    vlan_owners: BTreeMap<Vid, String>,
 }
 
 impl ParentIndex {
     /// A network that the device is the parent of, if there is one.
     pub(crate) fn network_on(&self, device: &str) -> Option<&str> {
-        self.0.get(device).map(|usage| &*usage.any_network)
+        self.0.get(device).map(|usage| &*usage.example_network)
     }
 
     /// Checks a network against the others on its parent. The error's path is relative to the
     /// network.
     pub(crate) fn network_conflict(&self, network: &Network, parent: &Parent) -> Option<Problem> {
-        let unused = ParentUsage::default();
-        let usage = self.0.get(&parent.device).unwrap_or(&unused);
+        let empty_usage = ParentUsage::default();
+        let usage = self.0.get(&parent.device).unwrap_or(&empty_usage);
         let (device, io) = (&parent.device, parent.io);
-        if let Some((explicit_io, network)) = &usage.io
+        if let Some((explicit_io, network)) = &usage.explicit_io
             && ![Io::Auto, *explicit_io].contains(&io)
         {
             let expected = format!("`{explicit_io}`, which network `{network}` sets for {device}");
@@ -93,17 +93,17 @@ impl ParentIndex {
     pub(crate) fn insert_network(&mut self, network: &Network, parent: &Parent) {
         let usage = self.0.entry(parent.device.clone()).or_default();
         let name = || network.name.clone();
-        usage.any_network = name();
+        usage.example_network = name();
         usage.mac_count += 1;
         if !network.anti_spoof {
             usage.unrestricted_network = Some(name());
         }
         if parent.io != Io::Auto {
-            usage.io.get_or_insert_with(|| (parent.io, name()));
+            usage.explicit_io.get_or_insert_with(|| (parent.io, name()));
         }
         match &parent.lan {
-            Lan::Untagged => usage.untagged = Some(name()),
-            Lan::Vlan(vid) => _ = usage.vlans.insert(*vid, name()),
+            Lan::Untagged => usage.untagged_owner = Some(name()),
+            Lan::Vlan(vid) => _ = usage.vlan_owners.insert(*vid, name()),
             Lan::Trunk(trunk) => {
                 if let Some(native) = trunk.native {
                     usage.native.get_or_insert_with(|| (native, name()));
@@ -116,7 +116,7 @@ impl ParentIndex {
 impl ParentUsage {
     /// The network that selects AF_XDP for the device, if any.
     fn af_xdp_network(&self) -> Option<&str> {
-        let (_, network) = self.io.as_ref().filter(|(io, _)| *io == Io::AfXdp)?;
+        let (_, network) = self.explicit_io.as_ref().filter(|(io, _)| *io == Io::AfXdp)?;
         Some(network)
     }
 
@@ -149,12 +149,12 @@ impl ParentUsage {
 
     /// If another network already uses the parent's untagged frames, describes a valid parent for the error message.
     fn untagged_conflict(&self, device: &str) -> Option<String> {
-        if let Some(network) = &self.untagged {
+        if let Some(network) = &self.untagged_owner {
             let reason = format!("whose untagged frames belong to network `{network}`");
             return Some(format!("a parent other than {device}, {reason}"));
         }
         let (native, trunk) = self.native.as_ref()?;
-        let network = self.vlans.get(native)?;
+        let network = self.vlan_owners.get(native)?;
         let reason =
             format!("whose native VLAN {native} (set by `{trunk}`) belongs to network `{network}`");
         Some(format!("a parent other than {device}, {reason}"))
@@ -162,11 +162,11 @@ impl ParentUsage {
 
     /// If another network already uses the VLAN, describes a valid VLAN for the error message.
     fn vlan_conflict(&self, vid: Vid, device: &str) -> Option<String> {
-        if let Some(network) = self.vlans.get(&vid) {
+        if let Some(network) = self.vlan_owners.get(&vid) {
             return Some(format!("a VLAN of {device} not used by network `{network}`"));
         }
         let (native, trunk) = self.native.as_ref()?;
-        let network = self.untagged.as_ref().filter(|_| *native == vid)?;
+        let network = self.untagged_owner.as_ref().filter(|_| *native == vid)?;
         let reason = format!("which belongs to network `{network}`");
         Some(format!("a VLAN of {device} other than the native one (set by `{trunk}`), {reason}"))
     }
@@ -176,7 +176,7 @@ impl ParentUsage {
         if let Some((native, trunk)) = self.native.as_ref().filter(|(native, _)| *native != vid) {
             return Some(format!("{native}, the native VLAN of {device} set by network `{trunk}`"));
         }
-        let (untagged, tagged) = (self.untagged.as_ref()?, self.vlans.get(&vid)?);
+        let (untagged, tagged) = (self.untagged_owner.as_ref()?, self.vlan_owners.get(&vid)?);
         let reason =
             format!("since the untagged frames of {device} belong to network `{untagged}`");
         Some(format!("a VLAN not used by network `{tagged}`, {reason}"))

@@ -28,7 +28,7 @@ pub(super) fn unknown_reference<'n>(
     kind: &str,
     names: impl Iterator<Item = &'n str>,
 ) -> Problem {
-    let advice = match schema::nearest(name, names.take(MAX_SUGGESTION_CANDIDATES)) {
+    let advice = match schema::closest_match(name, names.take(MAX_SUGGESTION_CANDIDATES)) {
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None => format!("add a {kind} called `{name}`"),
     };

@@ -155,9 +155,9 @@ impl TunnelIndex {
         } else if let Some(expected) = self.address_conflict(peer) {
             problems.push(conflict("address", peer.address, expected));
         }
-        let duplicate =
+        let duplicate_hash =
             peer.fingerprint.and_then(|hash| Some((hash, self.fingerprints.get(&hash)?)));
-        if let Some((fingerprint, owner)) = duplicate {
+        if let Some((fingerprint, owner)) = duplicate_hash {
             let expected = format!("a fingerprint not used by peer `{owner}`");
             problems.push(conflict("fingerprint", fingerprint, expected));
         }
@@ -166,9 +166,9 @@ impl TunnelIndex {
 
     /// If the peer's addresses conflict with the underlay or other peers, describes valid ones for the error message.
     fn address_conflict(&self, peer: &Peer) -> Option<String> {
-        let local =
+        let local_addresses =
             self.underlay.iter().flatten().flat_map(|underlay| [underlay.address, underlay.other]);
-        if local.flatten().any(|local| peer.addresses().any(|address| address == local)) {
+        if local_addresses.flatten().any(|local| peer.addresses().any(|address| address == local)) {
             return Some("an address other than this host's own on the underlay".to_owned());
         }
         if let Some(owner) = peer.addresses().find_map(|address| self.addresses.get(&address)) {
@@ -182,9 +182,9 @@ impl TunnelIndex {
 
     /// An address from `[underlay]`, or else from a peer, that fixes the underlay's IP version, and its source for error messages.
     fn ip_version_source(&self) -> Option<(IpAddr, String)> {
-        let local = self.underlay.iter().flatten().find_map(|underlay| underlay.address);
-        let local = local.map(|address| (address, "[underlay]".to_owned()));
-        local.or_else(|| {
+        let local_address = self.underlay.iter().flatten().find_map(|underlay| underlay.address);
+        let local_address = local_address.map(|address| (address, "[underlay]".to_owned()));
+        local_address.or_else(|| {
             let mut peers = self.peers.iter();
             peers.find_map(|(name, peer)| Some((peer.as_ref()?.address, format!("peer `{name}`"))))
         })

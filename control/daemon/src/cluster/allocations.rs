@@ -65,7 +65,7 @@ impl SharedState {
         service: &config::Service,
         held: &[PortGrant],
     ) -> impl Iterator<Item = AllocRequest> {
-        let is_shared = self.shared_network(model, &service.network).is_some();
+        let is_shared = self.cluster_network(model, &service.network).is_some();
         let catalog_ports = self.catalog.services.get(&service.name);
         let catalog_ports = catalog_ports.map_or(&[][..], |service| &service.definition.ports);
         to_allocate(service).filter(move |_| is_shared).filter_map(|(protocol, port)| {
@@ -113,13 +113,13 @@ impl ClusterState {
             }
             Kind::Peer | Kind::Remote => return None,
         };
-        let definition = self.shared.shared_network(local.model(), &network)?;
+        let definition = self.shared.cluster_network(local.model(), &network)?;
         let (ipam, blocks) = (local.switch().inventory.ipam(), self.address_blocks());
         let request = (&*static_addresses, needs_allocation);
         local_pool::missing(ipam, (definition, &blocks), request, since_epoch())
     }
 
-    pub(crate) fn begin_request(&self) -> PendingGrant {
+    pub(crate) fn register_waiter(&self) -> PendingGrant {
         self.releases.wait(Instant::now())
     }
 
@@ -164,8 +164,8 @@ impl AllocationRequests {
         if !self.in_flight.is_empty() {
             return;
         }
-        for request in self.requests(local, state) {
-            let (pending, reply) = (state.begin_request(), state.thread.ask(request.clone()));
+        for request in self.due_requests(local, state) {
+            let (pending, reply) = (state.register_waiter(), state.thread.ask(request.clone()));
             self.in_flight.push((request, pending, reply));
         }
         state.assign_address_blocks(&mut local.switch.inventory);
@@ -230,13 +230,13 @@ impl AllocationRequests {
     }
 
     /// The allocation and release requests to send, except those that were refused recently.
-    fn requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
+    fn due_requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
         let (mut requests, mut idle) = state.network_requests(local);
         requests.extend(state.port_requests(local.model()));
         self.refusals.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
-        let is_new = |request: &AllocRequest| self.refusals.iter().all(|(old, _)| old != request);
-        requests.retain(is_new);
-        idle.retain(|block| !state.releases.is_awaited() && is_new(&release_request(block)));
+        let may_send = |request: &AllocRequest| self.refusals.iter().all(|(old, _)| old != request);
+        requests.retain(may_send);
+        idle.retain(|block| !state.releases.is_awaited() && may_send(&release_request(block)));
         requests.extend(idle.into_iter().map(|block| state.release_block(block)));
         requests
     }
@@ -256,13 +256,13 @@ impl ClusterState {
             let blocks = blocks.remove(name).unwrap_or_default();
             if self.shared.network_definition(name).is_none() {
                 requests.push(create_request(&network.spec, model.routing(name), true));
-            } else if self.shared.shared_network(model, name).is_none() {
+            } else if self.shared.cluster_network(model, name).is_none() {
                 self.warnings.warn(format!(
                     "the cluster has a network `{name}` with different subnets: this host's network of \
                      that name stays local"
                 ));
                 idle.extend(blocks);
-            } else if !self.shared.is_needed(model, network) {
+            } else if !self.shared.must_keep(model, network) {
                 idle.extend(blocks);
             } else {
                 // Lease address blocks only if needed: a block could overlap addresses that Docker swarm assigns on other hosts.
@@ -291,11 +291,11 @@ impl ClusterState {
     fn port_requests(&self, model: &Model) -> Vec<AllocRequest> {
         let held = self.thread.held().ports;
         // No port is released while a caller waits for a grant: it may have been granted for a service that is about to be created.
-        let mut unused = if self.releases.is_awaited() { Vec::new() } else { held.clone() };
-        let mut missing = Vec::new();
+        let mut unused_ports = if self.releases.is_awaited() { Vec::new() } else { held.clone() };
+        let mut missing_grants = Vec::new();
         for service in model.services.values().filter_map(|service| resolved_spec(service)) {
-            missing.extend(self.shared.missing_port_grants(model, &service, &held));
-            unused.retain(|grant| {
+            missing_grants.extend(self.shared.missing_port_grants(model, &service, &held));
+            unused_ports.retain(|grant| {
                 grant.service != service.name
                     || to_allocate(&service).all(|port| port != (grant.protocol, Some(grant.port)))
             });
@@ -305,7 +305,7 @@ impl ClusterState {
             port,
             service,
         };
-        unused.into_iter().map(release).chain(missing).collect()
+        unused_ports.into_iter().map(release).chain(missing_grants).collect()
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::state::SharedState;
 use crate::Kind;
-use crate::error::list;
+use crate::error::join_errors;
 
 /// The `host` value of a service that is owned by the cluster instead of one host. No real host can have this name.
 pub const CLUSTER_OWNER: &str = "*";
@@ -44,9 +44,9 @@ impl Catalog {
         for entry in raw_entries().filter_map(CatalogEntry::of) {
             match entry {
                 CatalogEntry::Service(new) => {
-                    let unchanged =
+                    let unchanged_service =
                         old_services.remove(&new.name).filter(|old| old.definition == new);
-                    let service = unchanged.unwrap_or_else(|| DefinedService::parse(new));
+                    let service = unchanged_service.unwrap_or_else(|| DefinedService::parse(new));
                     self.services.insert(service.definition.name.clone(), service);
                 }
                 CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
@@ -70,7 +70,7 @@ impl Catalog {
 impl DefinedService {
     fn parse(definition: ServiceDefinition) -> Self {
         let body = serde_json::from_str(&definition.body).unwrap_or_default();
-        let spec = config::Service::from_other(body).map_err(|problems| list(&problems));
+        let spec = config::Service::from_other(body).map_err(|problems| join_errors(&problems));
         let (name, network) = (definition.name.clone(), definition.network.clone());
         let host = Some(CLUSTER_OWNER.to_owned());
         Self { definition, spec: spec.map(|spec| config::Service { name, network, host, ..spec }) }

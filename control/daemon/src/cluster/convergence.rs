@@ -42,11 +42,11 @@ pub(crate) struct ConvergenceProbes {
     /// When this host joined each network, by VNI.
     joined_at: BTreeMap<u32, Instant>,
     /// The probes that await a reply, by host and VNI.
-    pending: BTreeMap<(HostId, u32), PendingProbe>,
+    pending_probes: BTreeMap<(HostId, u32), PendingProbe>,
     pub(crate) next_send: Option<Instant>,
     /// Convergence times, newest first.
     pub(crate) delays: VecDeque<Duration>,
-    pub(crate) timeouts: u64,
+    pub(crate) timeout_count: u64,
 }
 
 /// An endpoint whose probe has no reply yet.
@@ -89,7 +89,7 @@ impl ConvergenceProbes {
     /// Starts probing a new endpoint, unless its host has a pending probe in that network.
     pub(super) fn start(&mut self, host: HostId, record: &EndpointRecord) {
         let Ok(mac) = record.mac.parse() else { return };
-        if let Entry::Vacant(entry) = self.pending.entry((host, record.vni)) {
+        if let Entry::Vacant(entry) = self.pending_probes.entry((host, record.vni)) {
             let (name, now) = (record.name.clone(), Instant::now());
             entry.insert(PendingProbe { name, mac, learned_at: now, next_send: now });
             self.next_send = Some(now);
@@ -108,7 +108,7 @@ impl ConvergenceProbes {
             return;
         }
         let model = context.switch.inventory.model();
-        self.pending.retain(|&(host, vni), probe| {
+        self.pending_probes.retain(|&(host, vni), probe| {
             if probe.next_send > now {
                 return true;
             }
@@ -131,7 +131,7 @@ impl ConvergenceProbes {
                          see `heddle show peers`, and check whether the underlay drops VXLAN or ESP"
                     ));
                 }
-                self.timeouts += 1;
+                self.timeout_count += 1;
                 return false;
             }
             let egress = remote.map(|remote| Egress { port: remote.peer, segment: network.id });
@@ -142,11 +142,11 @@ impl ConvergenceProbes {
             probe.next_send = now + MIN_PROBE_INTERVAL.max(elapsed / 4);
             true
         });
-        self.next_send = self.pending.values().map(|probe| probe.next_send).min();
+        self.next_send = self.pending_probes.values().map(|probe| probe.next_send).min();
     }
 
     /// Builds the reply to a reachability probe for `mac`, if that is a local endpoint's address or (`is_host`) this host's own.
-    pub(super) fn reply(
+    pub(super) fn build_reply(
         &self,
         context: &ProbeContext<'_>,
         probe: &ProbeEvent,
@@ -174,10 +174,10 @@ impl ConvergenceProbes {
     ) -> Option<()> {
         let mut networks = context.switch.inventory.model().networks.values();
         let vni = networks.find(|network| network.host == reply.host)?.vni?.to_u32();
-        let (&key, _) = self.pending.iter().find(|&(&(host, probed_vni), probe)| {
+        let (&key, _) = self.pending_probes.iter().find(|&(&(host, probed_vni), probe)| {
             (probed_vni, probe.mac) == (vni, mac) && context.is_peer_port(host, reply.from)
         })?;
-        self.pending.remove(&key);
+        self.pending_probes.remove(&key);
         // Skip endpoints created before this host joined the network: their age does not measure propagation delay.
         let membership_age = self.joined_at.get(&vni).map(Instant::elapsed);
         if let Some(age) = age.filter(|age| membership_age >= Some(*age)) {

@@ -25,7 +25,7 @@ impl SharedState {
         let is_local = |port: &Listener| port.published.is_some_and(|published| published.is_local);
         let is_for_cluster = service.origin == Origin::Api
             && self.has_catalog()
-            && self.shared_network(local.model(), &service.spec.network).is_some()
+            && self.cluster_network(local.model(), &service.spec.network).is_some()
             && (service.ports.is_empty() || !service.ports.iter().all(is_local))
             && !self.catalog.services.contains_key(name);
         let body = local.object(Kind::Service, name).filter(|_| is_for_cluster)?;
@@ -59,9 +59,9 @@ impl SharedState {
 
     /// Looks up a cluster-owned service; `None` if a local service with the same name shadows it.
     pub(super) fn defined_service(&self, model: &Model, name: &str) -> Option<&DefinedService> {
-        let applied = model.services.get(name);
-        let is_hidden = applied.is_some_and(|service| service.origin != Origin::Cluster);
-        self.catalog.services.get(name).filter(|_| !is_hidden)
+        let applied_service = model.services.get(name);
+        let is_shadowed = applied_service.is_some_and(|service| service.origin != Origin::Cluster);
+        self.catalog.services.get(name).filter(|_| !is_shadowed)
     }
 }
 
@@ -97,7 +97,7 @@ impl ClusterState {
         let tasks = if has_swarm { self.hosts.announced_tasks(local) } else { Default::default() };
         let with_backends = |DefinedService { definition, spec }: &DefinedService| {
             model.networks.get(&definition.network)?;
-            let vni = self.shared.shared_network(local.model(), &definition.network)?.vni;
+            let vni = self.shared.cluster_network(local.model(), &definition.network)?.vni;
             Some(spec.clone().map(|mut spec| {
                 if let Some(origin) = &definition.swarm {
                     spec.backends =

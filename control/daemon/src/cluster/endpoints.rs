@@ -46,8 +46,8 @@ impl Topology {
         state: &mut ClusterState,
         keys: BTreeSet<EndpointKey>,
     ) {
-        let with_update = |key| (self.remote_update(local.model(), state, &key), key);
-        let mut entries: Vec<_> = keys.into_iter().map(with_update).collect();
+        let update_and_key = |key| (self.remote_update(local.model(), state, &key), key);
+        let mut entries: Vec<_> = keys.into_iter().map(update_and_key).collect();
         // Removals go first, so that a moved endpoint does not conflict with its old remote.
         entries.sort_by_key(|((_, object), _)| object.is_some());
         let changed = entries.iter().filter(|(update, _)| !is_applied(local, update));
@@ -121,7 +121,7 @@ impl Topology {
             let is_peer = !self.rejected_peers.contains_key(&member.name);
             let records = state.hosts.records.get(host).filter(|_| is_peer)?.endpoints_called(name);
             let mut records =
-                records.filter(|record| state.hosts.is_reachable(model, *host, record));
+                records.filter(|record| state.hosts.keeps_endpoint(model, *host, record));
             records.find_map(|EndpointRecord { vni, name, aliases, addresses, mac }| {
                 let network = &network_with_vni(model, *vni)?.spec.name;
                 let mut body =

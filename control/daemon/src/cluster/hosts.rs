@@ -85,7 +85,7 @@ impl RemoteHosts {
 
     /// Whether another host's endpoint is added to the local model. The endpoints of a dead host
     /// are kept only if they are service backends, and only during the host's grace period.
-    pub(super) fn is_reachable(
+    pub(super) fn keeps_endpoint(
         &self,
         model: &Model,
         host: HostId,

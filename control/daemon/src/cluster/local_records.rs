@@ -48,20 +48,20 @@ fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
 /// The records last published, and the model objects that they were derived from.
 #[derive(Debug, Default)]
 pub(super) struct PublishedRecords {
-    pub(super) current: LocalRecords,
+    pub(super) snapshot: LocalRecords,
     networks: Map<String, Arc<Network>>,
     endpoints: Map<String, Arc<Endpoint>>,
     services: Map<String, Arc<Service>>,
-    data: Map<DataKey, String>,
+    plugin_data: Map<DataKey, String>,
     hosts: Vec<Item>,
     /// The records of services whose ownership has moved to the cluster, each with the time of the transfer.
-    transferred: BTreeMap<String, (Item, Instant)>,
+    moved_services: BTreeMap<String, (Item, Instant)>,
 }
 
 impl PublishedRecords {
     /// Whether the record of a service that moved to the cluster is still waiting to be withdrawn.
     pub(super) fn has_pending_withdrawals(&self) -> bool {
-        !self.transferred.is_empty()
+        !self.moved_services.is_empty()
     }
 
     /// Updates the records from the model and the plugin data. Returns whether they changed.
@@ -71,14 +71,14 @@ impl PublishedRecords {
         data: &Map<DataKey, String>,
         host: MacAddr,
     ) -> bool {
-        let previous = self.current.clone();
+        let previous = self.snapshot.clone();
         // A network change may change the VNI of any record.
         if model.networks.changes(&self.networks).next().is_some() {
             *self = Self::default();
-            self.current.networks =
+            self.snapshot.networks =
                 model.networks.keys().filter_map(|name| vni_of(model, name)).collect();
         }
-        let records = &mut self.current.records;
+        let records = &mut self.snapshot.records;
         let old_hosts = std::mem::replace(&mut self.hosts, host_records(model, host).collect());
         if old_hosts != self.hosts {
             old_hosts.iter().for_each(|old| records.remove(old));
@@ -94,7 +94,7 @@ impl PublishedRecords {
         }
         let is_cluster_service =
             |name: &String| model.services.get(name).is_some_and(|new| is_cluster_owned(&new.spec));
-        self.transferred.retain(|name, (record, since)| {
+        self.moved_services.retain(|name, (record, since)| {
             let is_kept = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
             if !is_kept {
                 records.remove(record);
@@ -104,33 +104,33 @@ impl PublishedRecords {
         for (name, old, new) in model.services.changes(&self.services) {
             match old.and_then(|old| service(model, old)) {
                 Some(old) if is_cluster_service(name) => {
-                    self.transferred.insert(name.clone(), (old, Instant::now()));
+                    self.moved_services.insert(name.clone(), (old, Instant::now()));
                 }
                 Some(old) => records.remove(&old),
                 None => {}
             }
             new.and_then(|new| service(model, new)).into_iter().for_each(|new| records.put(new));
             affected_services.insert(name);
-            let selected = old.into_iter().chain(new).flat_map(|service| labelled(model, service));
-            selected.filter_map(|local| endpoint(model, local)).for_each(|new| records.put(new));
+            let backends = old.into_iter().chain(new).flat_map(|service| labelled(model, service));
+            backends.filter_map(|local| endpoint(model, local)).for_each(|new| records.put(new));
         }
         for name in affected_services {
             let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
             old.iter().for_each(|old| records.remove(old));
             if let Some(service) = model.services.get(name) {
-                failing(model, service).for_each(|new| records.put(new));
+                failing_records(model, service).for_each(|new| records.put(new));
             }
         }
-        for (id, old, new) in data.changes(&self.data) {
+        for (id, old, new) in data.changes(&self.plugin_data) {
             old.and_then(|old| data_record(model, id, old)).inspect(|old| records.remove(old));
             let new = new.and_then(|new| data_record(model, id, new));
             new.into_iter().for_each(|new| records.put(new));
         }
-        self.data = data.clone();
+        self.plugin_data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();
         (self.networks, self.endpoints, self.services) = (networks, endpoints, services);
-        self.current.networks != previous.networks
-            || self.current.records.changes(&previous.records).next().is_some()
+        self.snapshot.networks != previous.networks
+            || self.snapshot.records.changes(&previous.records).next().is_some()
     }
 }
 
@@ -138,9 +138,9 @@ fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     endpoint.station()?;
     let mut aliases = endpoint.spec.aliases.clone();
     if aliases.iter().any(|alias| is_label(alias)) {
-        let selected = model.backed_here(endpoint).flat_map(|service| labels(service));
-        let selected: BTreeSet<_> = selected.map(|(_, alias)| alias).collect();
-        aliases.retain(|alias| !is_label(alias) || selected.contains(alias));
+        let backends = model.backed_here(endpoint).flat_map(|service| labels(service));
+        let label_aliases: BTreeSet<_> = backends.map(|(_, alias)| alias).collect();
+        aliases.retain(|alias| !is_label(alias) || label_aliases.contains(alias));
     }
     Some(Item::Endpoint(EndpointRecord {
         vni: vni_of(model, &endpoint.spec.network)?,
@@ -175,7 +175,7 @@ fn data_record(model: &Model, id: &DataKey, value: &str) -> Option<Item> {
     Some(Item::Data(DataRecord { vni: vni_of(model, &id.network)?, table, key, value }))
 }
 
-fn failing(model: &Model, service: &Service) -> impl Iterator<Item = Item> {
+fn failing_records(model: &Model, service: &Service) -> impl Iterator<Item = Item> {
     service.failing_here(model).filter_map(|target| {
         let vni = vni_of(model, &service.spec.network)?;
         let (service, backend) = (service.spec.name.clone(), target.to_string());

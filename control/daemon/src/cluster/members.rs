@@ -48,8 +48,8 @@ impl Topology {
         state: &mut ClusterState,
         peers: &BTreeMap<String, Value>,
     ) {
-        let departed = self.applied_peers.keys().filter(|&name| !peers.contains_key(name));
-        for name in departed.cloned().collect::<Vec<String>>() {
+        let departed_peers = self.applied_peers.keys().filter(|&name| !peers.contains_key(name));
+        for name in departed_peers.cloned().collect::<Vec<String>>() {
             match local.set_object(state, Kind::Peer, &name, None) {
                 Ok(()) => {
                     tracing::info!(
@@ -72,8 +72,8 @@ impl Topology {
         state: &mut ClusterState,
         peers: BTreeMap<String, Value>,
     ) {
-        let rejected = std::mem::take(&mut self.rejected_peers);
-        let mut added_peers: BTreeSet<_> = rejected.keys().cloned().collect();
+        let old_rejections = std::mem::take(&mut self.rejected_peers);
+        let mut added_peers: BTreeSet<_> = old_rejections.keys().cloned().collect();
         for (name, body) in peers {
             let stored_body = local.object(Kind::Peer, &name).map(Stored::body);
             if stored_body == Some(&body) && self.applied_peers.get(&name) == Some(&body) {
@@ -89,7 +89,7 @@ impl Topology {
                     self.applied_peers.insert(name, body);
                 }
                 Err(error) => {
-                    if rejected.get(&name) != Some(&body) {
+                    if old_rejections.get(&name) != Some(&body) {
                         tracing::error!(name, %error, "cannot add a cluster host as a peer yet");
                     }
                     added_peers.remove(&name);
@@ -114,9 +114,9 @@ impl Topology {
     ) {
         if self.applied_peers.contains_key(name) {
             let hosts = state.shared.view.members.iter().filter(|(_, member)| member.name == name);
-            let stale =
+            let stale_endpoints =
                 hosts.flat_map(|(host, _)| Self::endpoints_of(local, state, *host)).collect();
-            self.apply_endpoints(local, state, stale);
+            self.apply_endpoints(local, state, stale_endpoints);
             if local.set_object(state, Kind::Peer, name, None).is_ok() {
                 self.applied_peers.remove(name);
             }

@@ -18,8 +18,8 @@ impl ClusterState {
         patch: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
         let (kind, shared) = (Kind::Network, &self.shared);
-        let is_owned = shared.owns_network(local.model(), name);
-        let definition = shared.network_definition(name).filter(|_| is_owned);
+        let is_cluster_owned = shared.owns_network(local.model(), name);
+        let definition = shared.network_definition(name).filter(|_| is_cluster_owned);
         let Some(old) = definition.map(network_body) else { return Ok(None) };
         let mut new = old.clone();
         merge(&mut new, patch.clone());
@@ -43,8 +43,8 @@ impl ClusterState {
             local.object(Kind::Network, name).filter(|old| **old != new)?;
             self.shared.owns_network(local.model(), name).then(|| (name.clone(), new))
         };
-        let outdated: Vec<_> = self.shared.catalog.networks.keys().filter_map(outdated).collect();
-        for (name, new) in outdated {
+        let updates: Vec<_> = self.shared.catalog.networks.keys().filter_map(outdated).collect();
+        for (name, new) in updates {
             match local.set_object(self, Kind::Network, &name, Some(new)) {
                 Ok(()) => tracing::info!(name, "cluster network updated on this host"),
                 Err(error) => self.warnings.warn(format!(

@@ -33,7 +33,7 @@ impl SharedState {
 
     /// Returns whether a network belongs to the cluster, or an error if cluster services use it.
     pub(crate) fn check_network_removal(&self, model: &Model, name: &str) -> Result<bool, Error> {
-        if self.shared_network(model, name).is_none() {
+        if self.cluster_network(model, name).is_none() {
             return Ok(false);
         }
         let services = self.catalog.services_in(name).take(MAX_LISTED_USERS);
@@ -48,7 +48,7 @@ impl SharedState {
     pub(crate) fn inspect_network(&self, name: &str) -> Option<Value> {
         let body = network_body(self.network_definition(name)?);
         let mut json = config::Network::from_json(body.clone()).ok()?.to_json();
-        Routing::from_json(body).put_into(&mut json);
+        Routing::from_json(body).add_to_json(&mut json);
         (json["origin"], json["endpoints"]) = ("cluster".into(), json!([]));
         Some(json)
     }
@@ -58,18 +58,18 @@ impl SharedState {
     }
 
     /// The cluster's definition of the network `name`; `None` if this host has a local network of that name that does not match it.
-    pub(super) fn shared_network(&self, model: &Model, name: &str) -> Option<&NetworkDefinition> {
-        let joined = model.networks.get(name);
+    pub(super) fn cluster_network(&self, model: &Model, name: &str) -> Option<&NetworkDefinition> {
+        let local_network = model.networks.get(name);
         self.network_definition(name).filter(|definition| {
-            joined.is_none_or(|joined| matches_definition(&joined.spec, definition))
+            local_network.is_none_or(|joined| matches_definition(&joined.spec, definition))
         })
     }
 
     /// Whether a network belongs to the cluster, and is not defined by this host's file.
     pub(crate) fn owns_network(&self, model: &Model, name: &str) -> bool {
-        let joined = model.networks.get(name);
-        self.shared_network(model, name).is_some()
-            && joined.is_none_or(|joined| joined.origin != Origin::File)
+        let local_network = model.networks.get(name);
+        self.cluster_network(model, name).is_some()
+            && local_network.is_none_or(|joined| joined.origin != Origin::File)
     }
 
     pub(crate) fn unjoined_networks(&self, model: &Model) -> Vec<config::Network> {
@@ -85,7 +85,7 @@ impl SharedState {
 
     /// Whether this host must keep a cluster network and its address blocks. A cluster service created through the API
     /// is reason enough, because any host may have to allocate addresses for the next such service.
-    pub(super) fn is_needed(&self, model: &Model, network: &Network) -> bool {
+    pub(super) fn must_keep(&self, model: &Model, network: &Network) -> bool {
         is_used(model, network)
             || self.catalog.services_in(&network.spec.name).any(|service| service.swarm.is_none())
     }
@@ -97,7 +97,7 @@ impl ClusterState {
         let model = local.model();
         let used_vnis: BTreeSet<_> = model.networks.values().map(|network| network.vni).collect();
         let needs_new_vni = |name: &&String| {
-            let vni = self.shared.shared_network(model, name).and_then(|new| Vni::new(new.vni));
+            let vni = self.shared.cluster_network(model, name).and_then(|new| Vni::new(new.vni));
             vni.is_some() && !used_vnis.contains(&vni) && !has_static_vni(local, name)
         };
         let Some(name) = model.networks.keys().find(needs_new_vni).cloned() else { return };
@@ -170,17 +170,17 @@ impl ClusterSync {
         let is_idle = |name: &String| {
             !shared.view.publishing.contains(name)
                 && local.object(Kind::Network, name).is_some()
-                && shared.shared_network(model, name).is_some()
-                && model.networks.get(name).is_some_and(|network| !shared.is_needed(model, network))
+                && shared.cluster_network(model, name).is_some()
+                && model.networks.get(name).is_some_and(|network| !shared.must_keep(model, network))
                 && local.plugin_data().in_network(name).next().is_none()
         };
         let idle_networks = shared.networks().filter(|network| is_idle(&network.name));
-        let idle: Vec<_> = idle_networks.map(|network| network.name.clone()).collect();
+        let idle_names: Vec<_> = idle_networks.map(|network| network.name.clone()).collect();
         let now = Instant::now();
-        self.idle_networks.retain(|name, _| idle.contains(name));
-        for name in idle {
-            let since = *self.idle_networks.entry(name.clone()).or_insert(now);
-            if now.duration_since(since) >= IDLE_NETWORK_TIMEOUT {
+        self.idle_networks.retain(|name, _| idle_names.contains(name));
+        for name in idle_names {
+            let idle_since = *self.idle_networks.entry(name.clone()).or_insert(now);
+            if now.duration_since(idle_since) >= IDLE_NETWORK_TIMEOUT {
                 self.leave_network(local, &name);
             }
         }
@@ -189,9 +189,9 @@ impl ClusterSync {
     /// Removes the cluster's remotes and services from a network that is about to be removed. They
     /// are applied again if the removal fails.
     pub(crate) fn clear_network(&mut self, local: &mut LocalState, network: &str) {
-        self.services.remove_in(local, &mut self.state, network);
-        let in_network = cluster_remotes(local).filter(|(_, body)| body["network"] == network);
-        for key in in_network.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        self.services.clear_network(local, &mut self.state, network);
+        let network_remotes = cluster_remotes(local).filter(|(_, body)| body["network"] == network);
+        for key in network_remotes.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             // The error is ignored: if a remote endpoint remains, the removal of the network fails and reports that.
             let _ = local.set_object(&mut self.state, Kind::Remote, &key, None);
         }
@@ -215,9 +215,9 @@ impl ClusterSync {
 
 fn has_static_vni(local: &LocalState, name: &str) -> bool {
     let stored = local.object(Kind::Network, name);
-    let mut in_file = local.config().networks.iter().filter(|network| network.name == name);
+    let mut file_networks = local.config().networks.iter().filter(|network| network.name == name);
     stored.is_some_and(|object| !object.body()["vni"].is_null())
-        || in_file.any(|network| network.overlay.is_some_and(|overlay| overlay.vni.is_some()))
+        || file_networks.any(|network| network.overlay.is_some_and(|overlay| overlay.vni.is_some()))
 }
 
 fn matches_definition(spec: &config::Network, definition: &NetworkDefinition) -> bool {
@@ -238,7 +238,7 @@ pub(super) fn create_request(
     has_subnets: bool,
 ) -> AllocRequest {
     let mut settings = spec.to_json();
-    routing.put_into(&mut settings);
+    routing.add_to_json(&mut settings);
     let subnet_request = |subnet: &config::Subnet| {
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
         let kept = reserved.filter(|address| subnet.prefix.contains(address)).chain(subnet.gateway);

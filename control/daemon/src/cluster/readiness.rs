@@ -32,9 +32,10 @@ impl SharedState {
         }
         let network = local.model().networks.get(name).ok_or(Unready::Undefined)?;
         self.network_definition(name).ok_or(Unready::Pending)?;
-        let shared = self.shared_network(local.model(), name).ok_or(Unready::Differs("subnets"))?;
-        let shared_spec = config::Network::from_json(network_body(shared));
-        if shared_spec.is_ok_and(|spec| spec.is_encrypted() != network.spec.is_encrypted()) {
+        let shared =
+            self.cluster_network(local.model(), name).ok_or(Unready::Differs("subnets"))?;
+        let cluster_spec = config::Network::from_json(network_body(shared));
+        if cluster_spec.is_ok_and(|spec| spec.is_encrypted() != network.spec.is_encrypted()) {
             return Err(Unready::Differs("encrypted"));
         }
         if network.vni.map(|vni| vni.to_u32()) != Some(shared.vni) {
@@ -42,7 +43,7 @@ impl SharedState {
         }
         let lacks_route =
             |subnet: &&Subnet| !local.switch().host_network.has_route(name, subnet.prefix);
-        let unrouted = network.spec.subnets.iter().find(lacks_route);
-        unrouted.map_or(Ok(()), |subnet| Err(Unready::NoRoute(subnet.prefix)))
+        let unrouted_subnet = network.spec.subnets.iter().find(lacks_route);
+        unrouted_subnet.map_or(Ok(()), |subnet| Err(Unready::NoRoute(subnet.prefix)))
     }
 }

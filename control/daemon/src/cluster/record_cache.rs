@@ -22,7 +22,7 @@ use crate::reconcile::records::TASK_TABLE;
 #[derive(Debug, Default)]
 pub(super) struct RecordCache {
     is_outdated: bool,
-    not_before: Option<Instant>,
+    earliest_write: Option<Instant>,
 }
 
 impl RecordCache {
@@ -38,13 +38,14 @@ impl RecordCache {
         services: &RemoteServices,
         now: Instant,
     ) {
-        if !self.is_outdated || self.not_before.is_some_and(|earliest| now < earliest) {
+        if !self.is_outdated || self.earliest_write.is_some_and(|earliest| now < earliest) {
             return;
         }
         let started = Instant::now();
         let result = write(local, state, services);
-        let not_before = Some(now + MIN_INTERVAL.max(started.elapsed() * INTERVAL_FACTOR));
-        *self = Self { is_outdated: result.is_err(), not_before };
+        let earliest_write =
+            Some(now + MIN_WRITE_INTERVAL.max(started.elapsed() * WRITE_TIME_FACTOR));
+        *self = Self { is_outdated: result.is_err(), earliest_write };
         if let Err(error) = result {
             state.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
         }
@@ -100,7 +101,7 @@ fn write(local: &LocalState, state: &ClusterState, services: &RemoteServices) ->
 }
 
 const FILE_NAME: &str = "cluster-records.json";
-const MIN_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between cache writes is at least this multiple of the last write's duration, which caps them at 2 % of the control thread's
 /// time.
-const INTERVAL_FACTOR: u32 = 50;
+const WRITE_TIME_FACTOR: u32 = 50;

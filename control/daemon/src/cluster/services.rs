@@ -41,19 +41,19 @@ const MAX_LOGGED_EXCLUSIONS: usize = 10;
 pub(super) struct RemoteServices {
     advertised: BTreeMap<HostId, AdvertisedServices>,
     /// The backends that fail their health checks on each host, with their services' names.
-    failing: BTreeMap<HostId, BTreeSet<(String, BackendTarget)>>,
+    failing_backends: BTreeMap<HostId, BTreeSet<(String, BackendTarget)>>,
     /// The remote services that are applied on this host, by name.
     applied: BTreeMap<String, config::Service>,
     /// The logged reason for each service that is not applied because it is invalid or in conflict, by its log label.
-    excluded: BTreeMap<String, String>,
+    exclusions: BTreeMap<String, String>,
     /// The names of services that several hosts define identically.
-    duplicates: BTreeSet<String>,
+    duplicate_names: BTreeSet<String>,
     /// The services whose records have changed and are not applied yet.
-    pending: BTreeSet<(HostId, String)>,
+    pending_changes: BTreeSet<(HostId, String)>,
     /// The services that refuse new connections ahead of their removal, or of the removal of some of their ports.
-    closed: BTreeSet<String>,
-    /// The `closed` services whose connections are still being reset, each with the time at which to continue.
-    pub(super) closing: BTreeMap<String, Instant>,
+    closed_names: BTreeSet<String>,
+    /// The `closed_names` services whose connections are still being reset, each with the time at which to continue.
+    pub(super) reset_deadlines: BTreeMap<String, Instant>,
     /// Whether conflicts must be resolved among all services, instead of incrementally.
     needs_full_resolution: bool,
     /// Whether other hosts' health check results must be applied again.
@@ -66,10 +66,10 @@ type AdvertisedServices = BTreeMap<(String, u32), Result<config::Service, String
 /// Which services of other hosts are applied, and which are excluded.
 #[derive(Default)]
 struct ConflictResolution {
-    accepted: BTreeMap<String, config::Service>,
+    accepted_specs: BTreeMap<String, config::Service>,
     /// The reason for each excluded service, by its log label.
-    excluded: BTreeMap<String, String>,
-    duplicates: BTreeSet<String>,
+    exclusions: BTreeMap<String, String>,
+    duplicate_names: BTreeSet<String>,
     claims: ClaimedResources,
 }
 
@@ -77,9 +77,9 @@ impl ConflictResolution {
     /// Accepts a service that `owner` advertises, or excludes it if it is invalid or conflicts with an already accepted service.
     fn add(&mut self, name: &str, owner: &str, service: Result<config::Service, String>) {
         match service.and_then(|service| Ok((self.claims.claim(service.clone())?, service))) {
-            Ok((true, service)) => _ = self.accepted.insert(name.to_owned(), service),
-            Ok((false, _)) => _ = self.duplicates.insert(name.to_owned()),
-            Err(cause) => _ = self.excluded.insert(title(name, owner), cause),
+            Ok((true, service)) => _ = self.accepted_specs.insert(name.to_owned(), service),
+            Ok((false, _)) => _ = self.duplicate_names.insert(name.to_owned()),
+            Err(cause) => _ = self.exclusions.insert(log_label(name, owner), cause),
         }
     }
 }
@@ -97,7 +97,7 @@ impl RemoteServices {
         } else {
             advertised.remove(&key);
         }
-        self.pending.insert((host, name.to_owned()));
+        self.pending_changes.insert((host, name.to_owned()));
     }
 
     pub(super) fn set_failing_backends<'f>(
@@ -108,7 +108,7 @@ impl RemoteServices {
         let failing = backends
             .take(MAX_SERVICES_PER_HOST)
             .map(|failure| (failure.service.clone(), BackendTarget::named(&failure.backend)));
-        self.failing.insert(host, failing.collect());
+        self.failing_backends.insert(host, failing.collect());
         self.health_changed = true;
     }
 
@@ -119,7 +119,7 @@ impl RemoteServices {
 
     /// Forces a full conflict resolution if any service is excluded.
     pub(super) fn retry_excluded(&mut self) {
-        self.needs_full_resolution |= !self.excluded.is_empty();
+        self.needs_full_resolution |= !self.exclusions.is_empty();
     }
 
     /// The labels of the applied remote services, as [`Error::InUse`] would list them.
@@ -141,7 +141,7 @@ impl RemoteServices {
     /// Discards the records of hosts that are not members.
     pub(super) fn retain_hosts(&mut self, is_member: impl Fn(&HostId) -> bool) {
         self.advertised.retain(|host, _| is_member(host));
-        self.failing.retain(|host, _| is_member(host));
+        self.failing_backends.retain(|host, _| is_member(host));
         self.invalidate();
     }
 
@@ -159,7 +159,7 @@ impl RemoteServices {
     /// Replaces the excluded services, and logs the new exclusions.
     fn set_excluded(&mut self, excluded: BTreeMap<String, String>) {
         let mut new_exclusions =
-            excluded.iter().filter(|(title, cause)| self.excluded.get(*title) != Some(cause));
+            excluded.iter().filter(|(title, cause)| self.exclusions.get(*title) != Some(cause));
         for (service, cause) in new_exclusions.by_ref().take(MAX_LOGGED_EXCLUSIONS) {
             tracing::warn!("{service} is ignored on this host: {cause}");
         }
@@ -167,7 +167,7 @@ impl RemoteServices {
         if omitted_count > 0 {
             tracing::warn!("{omitted_count} more services of other hosts are ignored on this host");
         }
-        self.excluded = excluded;
+        self.exclusions = excluded;
     }
 }
 
@@ -210,11 +210,11 @@ impl RemoteServices {
     /// Applies the changed remote services that have no conflict, and other hosts' health checks.
     pub(super) fn apply(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         self.needs_full_resolution |=
-            state.changed_services.drain(..).any(|name| self.duplicates.contains(&name));
-        let pending = std::mem::take(&mut self.pending);
+            state.changed_services.drain(..).any(|name| self.duplicate_names.contains(&name));
+        let pending = std::mem::take(&mut self.pending_changes);
         let now = Instant::now();
         self.needs_full_resolution |=
-            self.closing.values().any(|due| *due <= now || !pending.is_empty());
+            self.reset_deadlines.values().any(|due| *due <= now || !pending.is_empty());
         let is_incremental = pending.len() <= MAX_INCREMENTAL_CHANGES
             && !std::mem::take(&mut self.needs_full_resolution);
         let mut apply_one = |(host, name): &(_, String)| self.apply_one(local, state, *host, name);
@@ -234,14 +234,14 @@ impl RemoteServices {
         host: HostId,
         name: &str,
     ) -> Option<()> {
-        let RemoteServices { advertised, excluded, duplicates, .. } = &*self;
+        let RemoteServices { advertised, exclusions, duplicate_names, .. } = &*self;
         let (advertised, member) = (advertised.get(&host)?, state.shared.view.members.get(&host)?);
         let applied = local.model().services.get(name);
         let is_same_owner =
             applied.is_none_or(|applied| applied.spec.host.as_ref() == Some(&member.name));
         if !is_same_owner
-            || !excluded.is_empty()
-            || duplicates.contains(name)
+            || !exclusions.is_empty()
+            || duplicate_names.contains(name)
             || advertised.len() > MAX_SERVICES_PER_HOST
         {
             return None;
@@ -253,7 +253,7 @@ impl RemoteServices {
                 let withdrawn = self.applied.contains_key(name).then(|| (name.to_owned(), None));
                 self.withdraw(local, state, &withdrawn.into_iter().collect());
                 // While the service's connections are being reset, fall back to resolving conflicts among all services.
-                self.closing.is_empty().then_some(())
+                self.reset_deadlines.is_empty().then_some(())
             }
             [((_, vni), Ok(service))] => {
                 let service = to_local_spec(local.model(), service, &member.name, *vni);
@@ -268,17 +268,17 @@ impl RemoteServices {
         self.complete_handovers(local, state);
         let services = local.model().services.values();
         let local_services = services.filter_map(|service| resolved_spec(service)).collect();
-        let ConflictResolution { accepted, mut excluded, duplicates, .. } =
+        let ConflictResolution { accepted_specs, mut exclusions, duplicate_names, .. } =
             self.resolve_conflicts(local, state, local_services);
         let withdrawn = self.applied.keys().filter_map(|name| {
-            let next = accepted.get(name);
+            let next = accepted_specs.get(name);
             let is_closed = next.is_none_or(|next| local.switch().loses_ports(next));
             is_closed.then(|| (name.clone(), next.cloned()))
         });
         let withdrawn: NextServices = withdrawn.collect();
-        if self.count_changes(&accepted) > MAX_INCREMENTAL_CHANGES {
-            self.close(local, &withdrawn);
-            if !self.closing.is_empty() {
+        if self.count_changes(&accepted_specs) > MAX_INCREMENTAL_CHANGES {
+            self.reset_connections(local, &withdrawn);
+            if !self.reset_deadlines.is_empty() {
                 return;
             }
             // Incremental updates get slower with the number of services, so replan everything at
@@ -289,13 +289,13 @@ impl RemoteServices {
             }
         }
         self.withdraw(local, state, &withdrawn);
-        for (name, service) in accepted {
-            if self.closing.contains_key(&name) {
+        for (name, service) in accepted_specs {
+            if self.reset_deadlines.contains_key(&name) {
                 continue;
             }
-            let title = service.title();
+            let label = service.title();
             let Err(error) = self.put_service(local, state, service) else { continue };
-            if !self.closing.is_empty() {
+            if !self.reset_deadlines.is_empty() {
                 // The service is not excluded yet, because a withdrawn service whose connections are being reset may still hold its VIP or
                 // port.
                 continue;
@@ -306,11 +306,11 @@ impl RemoteServices {
                 Error::Clash { problem, .. } => problem.to_string(),
                 other => other.to_string(),
             };
-            excluded.insert(title, reason);
+            exclusions.insert(label, reason);
         }
-        self.set_excluded(excluded);
+        self.set_excluded(exclusions);
         state.changed_services.clear();
-        (self.duplicates, self.needs_full_resolution) = (duplicates, false);
+        (self.duplicate_names, self.needs_full_resolution) = (duplicate_names, false);
     }
 
     /// Removes or replaces those of the `withdrawn` services whose connections have been reset.
@@ -320,10 +320,10 @@ impl RemoteServices {
         state: &mut ClusterState,
         withdrawn: &NextServices,
     ) {
-        self.close(local, withdrawn);
-        let mut finished = BTreeSet::new();
+        self.reset_connections(local, withdrawn);
+        let mut finished_names = BTreeSet::new();
         for (name, next) in withdrawn {
-            if self.closing.contains_key(name) {
+            if self.reset_deadlines.contains_key(name) {
                 continue;
             }
             match next {
@@ -331,17 +331,17 @@ impl RemoteServices {
                 // An error is ignored here, because the caller applies the same service again and handles the error then.
                 Some(next) => _ = self.put_service(local, state, next.clone()),
             }
-            finished.insert(name.clone());
+            finished_names.insert(name.clone());
         }
-        local.reopen_services(&finished);
-        self.closed = &self.closed - &finished;
+        local.reopen_services(&finished_names);
+        self.closed_names = &self.closed_names - &finished_names;
     }
 
     /// Resets the connections of the `withdrawn` services or ports, and reopens the closed ones that are advertised again.
-    fn close(&mut self, local: &mut LocalState, withdrawn: &NextServices) {
+    fn reset_connections(&mut self, local: &mut LocalState, withdrawn: &NextServices) {
         let names = withdrawn.keys().cloned().collect();
-        local.reopen_services(&(&self.closed - &names));
-        (self.closed, self.closing) = (names, local.close_services(withdrawn));
+        local.reopen_services(&(&self.closed_names - &names));
+        (self.closed_names, self.reset_deadlines) = (names, local.close_services(withdrawn));
     }
 
     fn put_service(
@@ -373,7 +373,7 @@ impl RemoteServices {
     /// Applies the health check results of the live hosts.
     fn apply_remote_health(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         let members = &state.shared.view.members;
-        let failing = self.failing.iter().filter(|(_, failing)| !failing.is_empty());
+        let failing = self.failing_backends.iter().filter(|(_, failing)| !failing.is_empty());
         let failing = failing.filter(|(host, _)| !state.hosts.is_dead(**host));
         let failing = failing
             .filter_map(|(host, failing)| Some((members.get(host)?.name.clone(), failing.clone())));
@@ -407,7 +407,7 @@ impl RemoteServices {
             let Some(Member { name: host, .. }) = members.get(host) else { continue };
             if advertised.len() > MAX_SERVICES_PER_HOST {
                 let reason = format!("the host has more than {MAX_SERVICES_PER_HOST} services");
-                resolution.excluded.insert(title("…", host), reason);
+                resolution.exclusions.insert(log_label("…", host), reason);
             }
             for ((name, vni), service) in advertised.iter().take(MAX_SERVICES_PER_HOST) {
                 let to_local = |service| to_local_spec(local.model(), service, host, *vni);
@@ -435,25 +435,25 @@ impl RemoteServices {
             !is_cluster_key(key) || (*kind != Kind::Service && network.is_some_and(will_exist))
         };
         let objects = local.objects().iter().filter(is_kept);
-        let mut stored: ObjectMap =
+        let mut kept_objects: ObjectMap =
             objects.map(|(key, object)| (key.clone(), object.clone())).collect();
         if self.advertised.is_empty() && state.shared.catalog.services.is_empty() {
-            return stored;
+            return kept_objects;
         }
-        let objects: Vec<_> = stored.values().cloned().collect();
+        let objects: Vec<_> = kept_objects.values().cloned().collect();
         let (mut desired, _) = Desired::new(config, &objects);
         let local_services = desired.services().cloned().collect();
-        for (name, service) in self.resolve_conflicts(local, state, local_services).accepted {
+        for (name, service) in self.resolve_conflicts(local, state, local_services).accepted_specs {
             let object = Stored::Service(service.to_json());
             if desired.add_service(Origin::Cluster, Arc::new(service)).is_ok() {
-                stored.insert((Kind::Service, storage_key(&name)), object);
+                kept_objects.insert((Kind::Service, storage_key(&name)), object);
             }
         }
-        stored
+        kept_objects
     }
 
     /// Removes the remote services of a network that is about to be removed.
-    pub(super) fn remove_in(
+    pub(super) fn clear_network(
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
@@ -483,7 +483,7 @@ fn to_local_spec(
 struct ClaimedResources {
     names: HashMap<String, config::Service>,
     addresses: HashMap<(String, IpAddr), String>,
-    published: PortClaims,
+    ports: PortClaims,
 }
 
 impl ClaimedResources {
@@ -507,8 +507,7 @@ impl ClaimedResources {
         // Check the service's own ports against each other too: the index of claimed ports must have no overlaps.
         let mut own_ports = PortClaims::default();
         for &listener in &service.ports {
-            let conflict =
-                self.published.conflict(listener).or_else(|| own_ports.conflict(listener));
+            let conflict = self.ports.conflict(listener).or_else(|| own_ports.conflict(listener));
             let Some((port, owner)) = conflict else {
                 own_ports.insert(listener, "the same service");
                 continue;
@@ -518,7 +517,7 @@ impl ClaimedResources {
         }
         let owner = service.title();
         self.addresses.extend(addresses().map(|address| (address, owner.clone())));
-        service.ports.iter().for_each(|port| self.published.insert(*port, &owner));
+        service.ports.iter().for_each(|port| self.ports.insert(*port, &owner));
         self.names.insert(service.name.clone(), service);
         Ok(true)
     }
@@ -530,7 +529,7 @@ pub(super) fn storage_key(name: &str) -> String {
 }
 
 /// The log label of another host's service, whose name is untrusted.
-fn title(name: &str, host: &str) -> String {
+fn log_label(name: &str, host: &str) -> String {
     let name: String = name.chars().take(MAX_LOGGED_NAME_CHARS).collect();
     format!("service `{}` of host `{host}`", name.escape_debug())
 }

@@ -42,7 +42,7 @@ pub(crate) struct ClusterState {
     pub(super) releases: PendingReleases,
     pub(super) warnings: WarnOnce,
     /// Whether a change may have resolved the conflict of a rejected peer, endpoint or service.
-    pub(super) should_retry: bool,
+    pub(super) retry_rejected: bool,
     /// Whether this host's networks have changed since the remote records were last applied.
     pub(super) networks_changed: bool,
     /// Whether the local model has changed since the allocations were last reconciled.
@@ -84,7 +84,7 @@ impl ClusterState {
             published: None,
             releases: PendingReleases::default(),
             warnings: WarnOnce::default(),
-            should_retry: true,
+            retry_rejected: true,
             networks_changed: false,
             local_model_changed: true,
             changed_services: Vec::new(),
@@ -136,8 +136,8 @@ impl ClusterState {
         for event in received {
             match event.greeting {
                 Greeting::Hello { to } => {
-                    let is_host = to == host_mac(local.fingerprint());
-                    frames.extend(self.probes.reply(&context, &event, to, is_host));
+                    let is_for_host = to == host_mac(local.fingerprint());
+                    frames.extend(self.probes.build_reply(&context, &event, to, is_for_host));
                 }
                 Greeting::Answer { of, age } => {
                     let is_convergence = self.probes.on_reply(&context, &event, of, age).is_some();
@@ -163,7 +163,7 @@ impl ClusterState {
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
         // If a peer is listed twice, the later entry wins, so host liveness overrides a blocked tunnel.
         let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
-        let Some(plan) = local.switch.inventory.avoid(peers) else { return };
+        let Some(plan) = local.switch.inventory.avoid_peers(peers) else { return };
         let result = local.switch.carry_out(plan);
         if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error, "cannot avoid the backends of unreachable hosts");
@@ -182,8 +182,8 @@ impl ClusterHooks for ClusterState {
     }
 
     fn assign_address_blocks(&mut self, inventory: &mut Inventory) {
-        let held = self.thread.held().slices;
-        inventory.choose_from(self.releases.choice(&held, Instant::now()));
+        let held_blocks = self.thread.held().slices;
+        inventory.choose_from(self.releases.choice(&held_blocks, Instant::now()));
     }
 
     fn on_changes(&mut self, changes: &[Change], started: Instant) {
@@ -206,7 +206,7 @@ impl ClusterHooks for ClusterState {
                 }
                 _ => {}
             }
-            self.should_retry = true;
+            self.retry_rejected = true;
         }
         if self.published.is_some() {
             self.probes.on_changes(changes, started);
@@ -220,10 +220,10 @@ impl ClusterHooks for ClusterState {
         }
         let is_first = self.published.is_none();
         let published = self.published.get_or_insert_default();
-        let host = host_mac(local.fingerprint());
-        if published.update(model, local.plugin_data().records(), host) || is_first {
-            self.thread.tell(published.current.clone());
-            self.probes.set_networks(&published.current.networks);
+        let mac = host_mac(local.fingerprint());
+        if published.update(model, local.plugin_data().records(), mac) || is_first {
+            self.thread.tell(published.snapshot.clone());
+            self.probes.set_networks(&published.snapshot.networks);
         }
     }
 }

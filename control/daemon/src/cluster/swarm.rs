@@ -100,17 +100,17 @@ impl SharedState {
         let old = self.catalog.services.get(&spec.name);
         let old_origin = old.and_then(|old| old.definition.swarm.as_ref());
         let old_spec = old.and_then(|old| old.spec.as_ref().ok());
-        let is_equal =
+        let is_unchanged =
             |old: &config::Service| config::Service { host: None, ..old.clone() } == spec;
-        if old_origin == Some(&origin) && old_spec.is_some_and(is_equal) {
+        if old_origin == Some(&origin) && old_spec.is_some_and(is_unchanged) {
             return Ok(None);
         }
         if old_origin.is_none_or(|old| old.swarm != origin.swarm) {
             // The same service may already exist with a single host as its owner, as it did before cluster protocol version 2.
-            let applied = model.services.get(&spec.name);
-            let existing = old_spec.or(applied.map(|service| &*service.spec));
-            if existing.is_some_and(|existing| !is_same_service(existing, &spec)) {
-                let origin = applied.map_or(Origin::Cluster, |service| service.origin);
+            let applied_service = model.services.get(&spec.name);
+            let existing_spec = old_spec.or(applied_service.map(|service| &*service.spec));
+            if existing_spec.is_some_and(|existing| !is_same_service(existing, &spec)) {
+                let origin = applied_service.map_or(Origin::Cluster, |service| service.origin);
                 return Err(Error::Exists { kind: Kind::Service, name: spec.name, origin });
             }
         }

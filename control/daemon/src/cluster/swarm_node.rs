@@ -20,7 +20,7 @@ use model::Model;
 /// The state of this host as a swarm node.
 pub(super) struct SwarmNode {
     /// The address behind NAT that the swarm advertises for this host.
-    address: Option<IpAddr>,
+    nat_address: Option<IpAddr>,
     /// The setting `host.swarm_setup`. If it is off, the advertised address is ignored.
     is_setup_enabled: bool,
     /// The cluster networks whose addresses the plug-in has reported as assigned by the swarm.
@@ -31,12 +31,12 @@ impl SwarmNode {
     /// Loads the stored swarm address. An unreadable file is ignored, because the Docker integration reports the address again.
     pub(super) fn load(host: &Host) -> Self {
         let text = fs::read_to_string(host.state.join(ADDRESS_FILE)).ok();
-        let address = text.and_then(|text| text.parse().ok());
-        Self { address, is_setup_enabled: host.swarm_setup, networks: BTreeSet::new() }
+        let nat_address = text.and_then(|text| text.parse().ok());
+        Self { nat_address, is_setup_enabled: host.swarm_setup, networks: BTreeSet::new() }
     }
 
     pub(super) fn advertised_address(&self) -> Option<IpAddr> {
-        self.address.filter(|_| self.is_setup_enabled)
+        self.nat_address.filter(|_| self.is_setup_enabled)
     }
 
     pub(super) fn retain_networks(&mut self, view: &View) {
@@ -76,7 +76,7 @@ impl ClusterState {
         local: &mut LocalState,
         address: Option<IpAddr>,
     ) -> io::Result<()> {
-        if address == self.swarm.address {
+        if address == self.swarm.nat_address {
             return Ok(());
         }
         let directory = &local.host().state;
@@ -84,12 +84,12 @@ impl ClusterState {
             Some(address) => write_private(directory, ADDRESS_FILE, &address.to_string())?,
             None => fs::remove_file(directory.join(ADDRESS_FILE))?,
         }
-        self.swarm.address = address;
+        self.swarm.nat_address = address;
         local.replan(self).map_err(|error| io::Error::other(error.to_string()))
     }
 
     pub(crate) fn note_swarm_network(&mut self, model: &Model, name: String) {
-        if self.shared.shared_network(model, &name).is_some() {
+        if self.shared.cluster_network(model, &name).is_some() {
             self.swarm.networks.insert(name);
         }
     }

@@ -112,7 +112,7 @@ impl RemoteHosts {
             if records.data(TASK_TABLE).next().is_some() {
                 records
                     .endpoints()
-                    .for_each(|record| tasks.add_known(record.vni, &record.addresses));
+                    .for_each(|record| tasks.add_endpoint(record.vni, &record.addresses));
             }
         }
         let (model, records) = (local.model(), local.plugin_data().records());
@@ -124,7 +124,7 @@ impl RemoteHosts {
         if local_tasks().next().is_some() {
             for endpoint in model.endpoints.values() {
                 let Some(vni) = vni_of(model, &endpoint.spec.network) else { continue };
-                tasks.add_known(vni, &endpoint.addresses);
+                tasks.add_endpoint(vni, &endpoint.addresses);
             }
         }
         tasks
@@ -162,9 +162,9 @@ impl AnnouncedTasks {
         let addresses = self.addresses.get(&(vni, service.to_owned())).into_iter().flatten();
         let tasks = addresses.filter_map(|address| self.tasks.get(&(vni, *address)));
         for task in tasks.filter(|task| is_backend(task)) {
-            let place = BackendTarget::Address(task.address, None);
-            let default = Backend { place: place.clone(), weight: 1, state: State::Active };
-            let backend = backends.entry(place).or_insert(default);
+            let target = BackendTarget::Address(task.address, None);
+            let default = Backend { place: target.clone(), weight: 1, state: State::Active };
+            let backend = backends.entry(target).or_insert(default);
             if task.state == TaskState::Stopping && backend.state == State::Active {
                 backend.state = State::Draining;
             }
@@ -172,7 +172,7 @@ impl AnnouncedTasks {
         backends.into_values().take(MAX_BACKENDS).collect()
     }
 
-    fn add_known(&mut self, vni: u32, addresses: &[ipnet::IpNet]) {
+    fn add_endpoint(&mut self, vni: u32, addresses: &[ipnet::IpNet]) {
         self.known_endpoints.extend(addresses.iter().map(|net| (vni, net.addr())));
     }
 

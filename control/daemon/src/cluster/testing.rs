@@ -73,7 +73,7 @@ impl TestDaemon {
         self.daemon.cluster.state.avoid_unreachable(&mut self.daemon.local, Instant::now() + delay);
     }
 
-    pub(super) fn applied(&self) -> &Model {
+    pub(super) fn model(&self) -> &Model {
         self.daemon.local.model()
     }
 }

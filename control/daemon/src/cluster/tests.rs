@@ -31,7 +31,7 @@ fn move_member(view: &mut View, host: u64, last_octet: u8) {
 
 /// The name, peer and address of each remote.
 fn remotes(node: &TestDaemon) -> Vec<String> {
-    let remotes = node.applied().remotes.values();
+    let remotes = node.model().remotes.values();
     let mut lines: Vec<_> =
         remotes.map(|remote| format!("{} {}", remote.spec, remote.addresses[0])).collect();
     lines.sort();
@@ -39,7 +39,7 @@ fn remotes(node: &TestDaemon) -> Vec<String> {
 }
 
 fn peers(node: &TestDaemon) -> Vec<String> {
-    node.applied().peers.keys().cloned().collect()
+    node.model().peers.keys().cloned().collect()
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn member_with_new_address_keeps_its_peer_and_remotes() {
         node.edit_view(|view| {
             (2..).zip(last_octets).for_each(|(host, octet)| move_member(view, host, octet))
         });
-        let addresses = node.applied().peers.values().map(|peer| peer.spec.address);
+        let addresses = node.model().peers.values().map(|peer| peer.spec.address);
         assert!(addresses.eq(last_octets.map(|octet| IpAddr::from([192, 0, 2, octet]))));
         assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
     }
@@ -164,17 +164,17 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
     node.set_networks(&networks);
     let inspected = node.daemon.inspect(Kind::Network, "db").unwrap();
     assert_eq!((&inspected["origin"], &inspected["vni"]), (&json!("cluster"), &json!(7000)));
-    let needs = |body| node.daemon.needs(Kind::Endpoint, &body);
+    let needed_grant = |body| node.daemon.needs(Kind::Endpoint, &body);
     let lease = AllocRequest::Lease { network: "db".to_owned(), v6: false };
-    assert_eq!(needs(memory_endpoint("db", "x")), Some(lease));
+    assert_eq!(needed_grant(memory_endpoint("db", "x")), Some(lease));
     let address = IpAddr::from([10, 8, 0, 9]);
     let claim = AllocRequest::Claim { network: "db".to_owned(), address };
-    assert_eq!(needs(endpoint_at("db", "x", address)), Some(claim));
-    assert_eq!(needs(memory_endpoint("nowhere", "x")), None);
+    assert_eq!(needed_grant(endpoint_at("db", "x", address)), Some(claim));
+    assert_eq!(needed_grant(memory_endpoint("nowhere", "x")), None);
 
     node.add(Kind::Endpoint, memory_endpoint("db", "x"));
     let network = |node: &TestDaemon| {
-        let network = node.applied().networks.get("db")?;
+        let network = node.model().networks.get("db")?;
         Some((network.vni.unwrap().to_u32(), network.spec.internal))
     };
     assert_eq!(network(&node), Some((7000, true)));
@@ -192,7 +192,7 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
 fn configured_network_without_vni_takes_the_cluster_assigned_vni() {
     let config = OVERLAY.replace("vni = 5000\n", "");
     let mut node = TestDaemon::member_of(&[1, 2], &config);
-    let vni = |node: &TestDaemon| node.applied().networks["far"].vni;
+    let vni = |node: &TestDaemon| node.model().networks["far"].vni;
     assert_eq!(vni(&node).unwrap().to_u32(), 4096);
     node.set_networks(&[("far", 7000, "10.9.0.0/24")]);
     assert_eq!(vni(&node).unwrap().to_u32(), 7000);
@@ -271,7 +271,7 @@ fn endpoints_of_a_conflicting_peer_are_applied_once_the_conflict_ends() {
 fn endpoint_that_loses_an_address_conflict_gets_a_stable_new_address() {
     let mut node = TestDaemon::new(OVERLAY);
     node.add(Kind::Endpoint, memory_endpoint("far", "x"));
-    let address = |node: &TestDaemon, name| node.applied().endpoints[name].addresses[0].addr();
+    let address = |node: &TestDaemon, name| node.model().endpoints[name].addresses[0].addr();
     let (old_address, static_address) = (address(&node, "x"), address(&node, "own"));
     node.daemon.switch_mut().inventory.yield_address("far", old_address);
     node.daemon.local.replan(&mut node.daemon.cluster.state).unwrap();
@@ -294,7 +294,7 @@ fn local_network_with_a_cluster_network_name_stays_local() {
         assert_eq!(node.daemon.give_up(network).unwrap(), None);
     }
     node.set_networks(&[]);
-    assert!(node.applied().networks.contains_key("db"));
+    assert!(node.model().networks.contains_key("db"));
     node.set_networks(&[app]);
     let result = node.daemon.create(Kind::Network, json!({ "name": "app", "driver": "bridge" }));
     assert_refused(result, "network `app` is already defined by the cluster");
@@ -316,7 +316,7 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     let started_at = Instant::now();
     node.daemon.follow_cluster([event(2, ENDPOINTS), event(3, ENDPOINTS)]);
     println!("figure: {} endpoints of other hosts in {:.2?}", 2 * ENDPOINTS, started_at.elapsed());
-    let count = |node: &TestDaemon| node.applied().remotes.len();
+    let count = |node: &TestDaemon| node.model().remotes.len();
     let per_host = usize::from(ENDPOINTS) - 2;
     assert_eq!(count(&node), 2 * per_host - 1, "this host has the address of one");
     let assert_one_rejected = |node: &TestDaemon| {
@@ -328,19 +328,19 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     assert_eq!(count(&node), per_host - 1);
     node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), event(2, 9)]);
     assert_eq!(count(&node), per_host + 7);
-    let time = |node: &mut TestDaemon, change: ClusterEvent| {
+    let time_event = |node: &mut TestDaemon, change: ClusterEvent| {
         let started_at = Instant::now();
         node.daemon.follow_cluster([change]);
         started_at.elapsed()
     };
-    let bulk_time = time(&mut node, event(2, 200));
+    let bulk_time = time_event(&mut node, event(2, 200));
     assert_eq!(count(&node), per_host + 198 - 1);
     // Take the fastest of several runs, since preemption on a busy machine can slow any single run.
-    let removal = |_| {
+    let time_removal = |_| {
         node.daemon.follow_cluster([event(2, 200)]);
-        time(&mut node, event(2, 199))
+        time_event(&mut node, event(2, 199))
     };
-    let single_time = (0..5).map(removal).min().unwrap();
+    let single_time = (0..5).map(time_removal).min().unwrap();
     assert_eq!(count(&node), per_host + 197 - 1);
     println!("figure: many changes take {bulk_time:.2?}, and one alone {single_time:.2?}");
     assert!(single_time < bulk_time / 4, "a single change must not need a full plan");
@@ -355,16 +355,16 @@ fn existing_remote_endpoints_keep_their_addresses_in_a_bulk_update() {
     let endpoints = |count| -> Vec<(&str, u8)> {
         names.iter().zip(20..).take(count).map(|(name, last_octet)| (&**name, last_octet)).collect()
     };
-    let count_on = |node: &TestDaemon, host: &str| {
+    let count_remotes = |node: &TestDaemon, host: &str| {
         remotes(node).iter().filter(|remote| remote.contains(host)).count()
     };
     node.set_records(2, records(5000, &endpoints(20)));
     node.set_liveness(2, Liveness::Dead);
     node.set_records(3, records(5000, &endpoints(20)));
     node.set_liveness(2, Liveness::Alive);
-    assert_eq!((count_on(&node, "host-2"), count_on(&node, "host-3")), (0, 20));
+    assert_eq!((count_remotes(&node, "host-2"), count_remotes(&node, "host-3")), (0, 20));
     node.set_records(3, records(5000, &endpoints(21)));
-    assert_eq!((count_on(&node, "host-2"), count_on(&node, "host-3")), (0, 21));
+    assert_eq!((count_remotes(&node, "host-2"), count_remotes(&node, "host-3")), (0, 21));
 }
 
 #[test]
@@ -376,5 +376,5 @@ fn rejected_peer_is_not_retried_without_a_change() {
     assert_eq!((topology.rejected_peers.len(), topology.rejected_endpoints.len()), (1, 0));
     assert!(remotes(&node).is_empty());
     node.daemon.fit_in();
-    assert!(!node.daemon.cluster.state.should_retry, "a retry without a change");
+    assert!(!node.daemon.cluster.state.retry_rejected, "a retry without a change");
 }

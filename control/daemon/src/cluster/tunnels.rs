@@ -19,7 +19,7 @@ use protocols::snooping::Outgoing;
 use switch::Switch;
 
 use super::hosts::RemoteHosts;
-use crate::path_probes::{egress, tunnel_total};
+use crate::path_probes::{path_egress, tunnel_total};
 
 /// The lowest cluster protocol version whose hosts always answer tunnel probes. Older hosts are not probed.
 const MIN_PEER_VERSION: u32 = 2;
@@ -50,7 +50,7 @@ struct ProbeState {
     /// The peer's transmit counter at the last tick, plus the probes and answers sent since.
     expected_packets: u64,
     last_traffic: Option<Instant>,
-    answered_at: Option<Instant>,
+    last_answer: Option<Instant>,
     /// The ticks with probes since the last answer, including the latest.
     unanswered_rounds: u32,
     /// The probes of the latest tick that have no answer yet.
@@ -80,7 +80,7 @@ impl TunnelMonitor {
                 log_blocked(path);
             }
             // Without a next hop or an SA, the probes count as lost.
-            if let Ok(egress) = egress(switch, path) {
+            if let Ok(egress) = path_egress(switch, path) {
                 let (host, to) = (path.network.host, Some(egress));
                 let probes = path.short_probes().take(count);
                 frames.extend(probes.map(|frame| Outgoing { host, to, frame: frame.into() }));
@@ -143,7 +143,7 @@ impl ProbeState {
             sent_packets > std::mem::replace(&mut self.expected_packets, sent_packets);
         let is_in_use = has_traffic
             && self.last_traffic.replace(now).is_some_and(|last| now - last <= TRAFFIC_WINDOW);
-        self.unanswered_probes = match self.answered_at {
+        self.unanswered_probes = match self.last_answer {
             _ if self.unanswered_rounds > 0 => PROBES_PER_RETRY,
             Some(answered_at) => usize::from(is_in_use && now - answered_at >= ANSWER_LIFETIME),
             None => 1,
@@ -157,7 +157,7 @@ impl ProbeState {
     fn on_answer(&mut self, now: Instant) -> bool {
         let was_expected = self.unanswered_probes > 0;
         self.unanswered_probes -= usize::from(was_expected);
-        (self.unanswered_rounds, self.answered_at) = (0, Some(now));
+        (self.unanswered_rounds, self.last_answer) = (0, Some(now));
         was_expected
     }
 
@@ -174,7 +174,7 @@ fn monitored_paths(model: &Model, view: &View, hosts: &RemoteHosts) -> Vec<Path>
         })
     };
     let has_service = |network: &Network| model.services_of(network.id).next().is_some();
-    let mut paths = Path::select(model, has_service, is_monitored);
+    let mut paths = Path::for_networks(model, has_service, is_monitored);
     paths.retain(|path| is_monitored(&path.peer));
     paths
 }

@@ -23,7 +23,7 @@ use super::Error;
 
 /// Descriptors per `sendmsg` call; the kernel's limit is 253 (`SCM_MAX_FD`).
 const MAX_FDS_PER_MESSAGE: usize = 250;
-const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE));
+const CMSG_BYTES: usize = rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE));
 /// Maximum message size. The state of 100,000 endpoints takes about 10 MB.
 const MAX_MESSAGE_BYTES: u64 = 1 << 30;
 
@@ -71,8 +71,8 @@ impl HandoffChannel {
         let header = [bytes.len() as u64, files.len() as u64].map(u64::to_le_bytes);
         self.0.write_all(header.as_flattened())?;
         for chunk in files.chunks(MAX_FDS_PER_MESSAGE) {
-            let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
-            let mut control = SendAncillaryBuffer::new(&mut space);
+            let mut cmsg_buffer = [MaybeUninit::uninit(); CMSG_BYTES];
+            let mut control = SendAncillaryBuffer::new(&mut cmsg_buffer);
             control.push(SendAncillaryMessage::ScmRights(chunk));
             // `SCM_RIGHTS` needs at least one byte of data.
             let data = [IoSlice::new(&[0])];
@@ -92,12 +92,12 @@ impl HandoffChannel {
         }
         let mut files = Vec::new();
         while (files.len() as u64) < count {
-            let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
-            let mut control = RecvAncillaryBuffer::new(&mut space);
+            let mut cmsg_buffer = [MaybeUninit::uninit(); CMSG_BYTES];
+            let mut control = RecvAncillaryBuffer::new(&mut cmsg_buffer);
             let old_count = files.len();
             let mut byte = [0];
-            let vectors = &mut [IoSliceMut::new(&mut byte)];
-            retry_on_intr(|| recvmsg(&self.0, vectors, &mut control, RecvFlags::CMSG_CLOEXEC))?;
+            let iovecs = &mut [IoSliceMut::new(&mut byte)];
+            retry_on_intr(|| recvmsg(&self.0, iovecs, &mut control, RecvFlags::CMSG_CLOEXEC))?;
             for message in control.drain() {
                 if let RecvAncillaryMessage::ScmRights(chunk) = message {
                     files.extend(chunk);

@@ -33,8 +33,8 @@ impl StateTransfer<'_> {
         let Self { local, cluster } = self;
         let keys = local.keys.stop();
         // The key exchange thread has stopped, so the queued batches are its last SA changes. They are applied before the export.
-        let queued = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
-        local.switch.agree(queued).map_err(Error::Switch)?;
+        let queued_batches = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
+        local.switch.agree(queued_batches).map_err(Error::Switch)?;
         // The new process starts its own cluster thread.
         cluster.state.thread.end();
         local.close_store();
@@ -77,8 +77,8 @@ impl StateTransfer<'_> {
         // Only peers that still share an encrypted network keep their negotiated SAs.
         let peers = keying_spec(self.local.config(), self.local.switch()).peers;
         let batches = peers.into_iter().map(|peer| {
-            let negotiated = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);
-            Batch::inherited(peer.id, negotiated.filter_map(install_command).collect())
+            let negotiated_sas = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);
+            Batch::inherited(peer.id, negotiated_sas.filter_map(install_command).collect())
         });
         self.local.switch.agree(batches.collect()).map_err(Error::Switch)?;
 
@@ -86,12 +86,12 @@ impl StateTransfer<'_> {
             ((peer.0, is_static, end.direction(), sa.spi), (sa, end))
         });
         let installed: HashMap<_, _> = installed.collect();
-        let matching_end = |old: &HandoffSa| {
+        let matching_sa = |old: &HandoffSa| {
             let sa = old.sa()?;
             let (new, end) = installed.get(&(old.peer, old.is_given, old.direction(), sa.spi))?;
             (new.material.bytes() == sa.material.bytes()).then(|| end.clone())
         };
-        let ends: Vec<_> = sas.iter().map(matching_end).collect();
+        let ends: Vec<_> = sas.iter().map(matching_sa).collect();
         for end in ends.iter().flatten().filter(|end| end.direction() == Direction::Outbound) {
             // The SA must not encrypt until it has the old process's sequence number.
             let _ = end.give_away();

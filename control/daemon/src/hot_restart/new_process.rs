@@ -80,7 +80,7 @@ impl OldProcess {
         let plane = &daemon.switch().plane;
         let pause = plane.urgently(|| self.start_forwarding(plane, &sa_ends, reinitialized))??;
         tracing::info!(?pause, "hot restart: taken over from the old process");
-        self.finish(&mut daemon, expects_commit);
+        self.finish_takeover(&mut daemon, expects_commit);
         Ok(TakenOver { daemon, api, docker })
     }
 
@@ -113,7 +113,7 @@ impl OldProcess {
     }
 
     /// Waits for the old process to exit, then acquires its exclusive resources.
-    fn finish(&mut self, daemon: &mut Daemon, expects_commit: bool) {
+    fn finish_takeover(&mut self, daemon: &mut Daemon, expects_commit: bool) {
         let _ = self.0.set_timeout(EXIT_TIMEOUT);
         let text = self.0.receive().ok();
         if let Some(counters) = text.and_then(|(text, _)| serde_json::from_slice(&text).ok()) {

@@ -138,7 +138,7 @@ struct NewProcess {
 impl NewProcess {
     /// Starts an executable with this process's arguments.
     fn start(binary: Option<PathBuf>) -> Result<Self, Error> {
-        let path = binary.map_or_else(own_binary, Ok)?;
+        let path = binary.map_or_else(current_binary, Ok)?;
         if std::process::id() == 1 {
             return Err(Error::Start { path, source: io::Error::other(INIT_PROCESS_REFUSAL) });
         }
@@ -236,7 +236,7 @@ impl Drop for NewProcess {
 }
 
 /// The path that this process was started from, even if the file has been replaced.
-fn own_binary() -> Result<PathBuf, Error> {
+fn current_binary() -> Result<PathBuf, Error> {
     let path = env::current_exe()?;
     let name = path.to_string_lossy();
     Ok(name.strip_suffix(" (deleted)").map(PathBuf::from).unwrap_or(path))

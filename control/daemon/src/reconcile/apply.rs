@@ -13,7 +13,7 @@ use switch::plane::site;
 use super::{ClusterHooks, LocalState};
 use crate::Error;
 use crate::kind::{is_caused_by, is_remote_change};
-use crate::port_conflicts::is_unused;
+use crate::port_conflicts::is_port_unused;
 
 /// A plan for the whole model, with the validator's index of its objects and the objects that had to be skipped.
 pub(super) struct FullPlan {
@@ -25,7 +25,7 @@ pub(super) struct FullPlan {
 impl LocalState {
     pub(crate) fn expire(&mut self) -> Result<(), Error> {
         let records = self.switch.inventory.expire(since_epoch());
-        self.write(&records, Vec::new())
+        self.write_store(&records, Vec::new())
     }
 
     /// Plans a configuration file together with the run-time `objects`. It fails if an object that
@@ -38,7 +38,7 @@ impl LocalState {
         objects: impl Iterator<Item = &'o Stored>,
     ) -> Result<FullPlan, Error> {
         let is_skipped = |object: &Stored| {
-            let mut skipped = self.skipped.iter();
+            let mut skipped = self.skipped_objects.iter();
             skipped.any(
                 |entry| matches!(entry, Skipped::Unplaced { object: old, .. } if old == object),
             )
@@ -119,7 +119,7 @@ impl LocalState {
         let edits = edits.chain(plan.published.iter().cloned().map(Edit::Publish)).collect();
         // A device that is recreated at the same location keeps its record.
         self.departing_devices.retain(|device| !added.contains(device));
-        self.write(&plan.records, edits)?;
+        self.write_store(&plan.records, edits)?;
         self.departing_devices.extend(removed.into_iter().filter(|device| !added.contains(device)));
         self.stored_devices.extend(added);
         self.apply(cluster, plan, started)
@@ -164,7 +164,7 @@ impl LocalState {
     }
 
     /// Stores IPAM records and object edits, and deletes the stored records of devices whose removal has finished.
-    pub(super) fn write(
+    pub(super) fn write_store(
         &mut self,
         records: &[ipam::Record],
         edits: Vec<Edit>,
@@ -194,5 +194,5 @@ impl LocalState {
 fn allocates_used_port(plan: &Plan) -> bool {
     let mut ports =
         plan.published.iter().filter_map(|record| Some((record.listening.1, record.port?)));
-    ports.any(|(protocol, port)| !is_unused(protocol, port))
+    ports.any(|(protocol, port)| !is_port_unused(protocol, port))
 }

@@ -33,7 +33,7 @@ impl LocalState {
             let names = open.into_keys().collect();
             self.closed.push(ClosedServices { names, aborted, rounds: 0, due: Some(now) });
         }
-        let mut waiting = BTreeMap::new();
+        let mut deadlines = BTreeMap::new();
         for closed in &mut self.closed {
             if closed.due.is_some_and(|due| due <= now) {
                 let delay = AbortedConnections::PROBE_DELAYS.get(closed.rounds);
@@ -43,9 +43,9 @@ impl LocalState {
             }
             let Some(due) = closed.due else { continue };
             let names = closed.names.iter().filter(|name| services.contains_key(*name));
-            waiting.extend(names.map(|name| (name.clone(), due)));
+            deadlines.extend(names.map(|name| (name.clone(), due)));
         }
-        waiting
+        deadlines
     }
 
     /// Lets services that [`close_services`](Self::close_services) has closed accept connections again, whether or not they were changed.

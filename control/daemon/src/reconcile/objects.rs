@@ -20,17 +20,17 @@ impl LocalState {
         key: &str,
         new: Option<Stored>,
     ) -> Result<(), Error> {
-        if let Some(step) = kind.step(self.object(kind, key), new.as_ref())
-            && self.skipped.iter().all(Skipped::is_for_good)
+        if let Some(step) = kind.model_step(self.object(kind, key), new.as_ref())
+            && self.skipped_objects.iter().all(Skipped::is_for_good)
         {
             // An incremental update takes constant time. Objects that others depend on always need a full plan.
-            self.validator.step(&step).map_err(|problems| conflict(kind, key, problems))?;
-            let edits = edits(kind, key, new.as_ref());
+            self.validator.step(&step).map_err(|problems| conflict_error(kind, key, problems))?;
+            let edits = store_edits(kind, key, new.as_ref());
             let plan = self.switch.step(&step).map_err(Error::Plan);
             let result = plan
                 .and_then(|plan| plan.map(|plan| self.commit(cluster, plan, &edits)).transpose());
             if let Ok(Some(())) = result {
-                put(&mut self.objects, kind, key, new);
+                put_object(&mut self.objects, kind, key, new);
                 return Ok(());
             }
             self.undo_validation(step);
@@ -42,9 +42,9 @@ impl LocalState {
         if new.as_ref().is_some_and(|object| !is_planned(&plan, kind, object)) {
             return Err(Error::NotFound { kind, name: key.to_owned() });
         }
-        self.commit(cluster, plan, &edits(kind, key, new.as_ref()))?;
-        put(&mut self.objects, kind, key, new);
-        (self.validator, self.skipped) = (validator, skipped);
+        self.commit(cluster, plan, &store_edits(kind, key, new.as_ref()))?;
+        put_object(&mut self.objects, kind, key, new);
+        (self.validator, self.skipped_objects) = (validator, skipped);
         Ok(())
     }
 
@@ -55,19 +55,19 @@ impl LocalState {
         cluster: &mut impl ClusterHooks,
         remotes: Vec<(String, Option<Stored>)>,
     ) {
-        if remotes.is_empty() || !self.skipped.iter().all(Skipped::is_for_good) {
+        if remotes.is_empty() || !self.skipped_objects.iter().all(Skipped::is_for_good) {
             return;
         }
         let started = Instant::now();
         let mut plan = Plan { next: self.switch.inventory.clone(), ..Plan::default() };
         for (key, new) in remotes {
-            let step = Kind::Remote.step(self.object(Kind::Remote, &key), new.as_ref());
+            let step = Kind::Remote.model_step(self.object(Kind::Remote, &key), new.as_ref());
             let Some(step) = step.filter(|step| self.validator.step(step).is_ok()) else {
                 continue;
             };
             if let Ok(Some(step_plan)) = plan.next.step(&step, since_epoch()) {
                 plan.join(step_plan);
-                put(&mut self.objects, Kind::Remote, &key, new);
+                put_object(&mut self.objects, Kind::Remote, &key, new);
             } else {
                 self.undo_validation(step);
             }
@@ -87,7 +87,7 @@ impl LocalState {
         let FullPlan { plan, validator, skipped } =
             self.plan_all(cluster, &self.config, &self.routings, objects.values())?;
         self.commit(cluster, plan, edits)?;
-        (self.objects, self.validator, self.skipped) = (objects, validator, skipped);
+        (self.objects, self.validator, self.skipped_objects) = (objects, validator, skipped);
         Ok(())
     }
 
@@ -127,10 +127,10 @@ impl LocalState {
     /// object that the configuration file overrides is not an error.
     fn new_conflict(&self, skipped: &Skipped) -> Option<Error> {
         let Skipped::Clash { name, problem } = skipped else { return None };
-        let is_same =
+        let is_same_object =
             |old: &Skipped| matches!(old, Skipped::Clash { name: old, .. } if old == name);
         let (name, problem) = (name.clone(), problem.clone());
-        (!self.skipped.iter().any(is_same)).then_some(Error::Clash { name, problem })
+        (!self.skipped_objects.iter().any(is_same_object)).then_some(Error::Clash { name, problem })
     }
 
     fn undo_validation(&mut self, step: Step) {
@@ -139,21 +139,21 @@ impl LocalState {
     }
 }
 
-fn put(objects: &mut ObjectMap, kind: Kind, key: &str, object: Option<Stored>) {
+fn put_object(objects: &mut ObjectMap, kind: Kind, key: &str, object: Option<Stored>) {
     match object {
         Some(object) => _ = objects.insert((kind, key.to_owned()), object),
         None => _ = objects.remove(&(kind, key.to_owned())),
     }
 }
 
-fn edits(kind: Kind, key: &str, new: Option<&Stored>) -> Vec<Edit> {
+fn store_edits(kind: Kind, key: &str, new: Option<&Stored>) -> Vec<Edit> {
     if kind::is_cluster_key(key) {
         return Vec::new();
     }
-    vec![new.map_or_else(|| kind.removal(key), |object| Edit::Put(object.clone()))]
+    vec![new.map_or_else(|| kind.removal_edit(key), |object| Edit::Put(object.clone()))]
 }
 
-fn conflict(kind: Kind, name: &str, problems: Vec<Problem>) -> Error {
+fn conflict_error(kind: Kind, name: &str, problems: Vec<Problem>) -> Error {
     match problems.into_iter().next() {
         Some(first) => Error::Clash { name: name.to_owned(), problem: Box::new(first) },
         None => Error::Invalid { kind, problems: Vec::new() },
@@ -163,7 +163,7 @@ fn conflict(kind: Kind, name: &str, problems: Vec<Problem>) -> Error {
 fn is_planned(plan: &Plan, kind: Kind, object: &Stored) -> bool {
     let model = plan.next.model();
     match kind {
-        Kind::Remote => kind::remote(model, object.body()).is_some(),
+        Kind::Remote => kind::find_remote(model, object.body()).is_some(),
         _ => kind.origin(model, object.name()).is_some(),
     }
 }

@@ -52,7 +52,7 @@ impl LocalState {
         changes: Vec<(DataKey, Option<String>)>,
     ) -> Result<(), Error> {
         let edits = changes.iter().cloned().map(|(id, value)| Edit::Data(id, value));
-        self.write(&[], edits.collect())?;
+        self.write_store(&[], edits.collect())?;
         for (id, value) in changes {
             match value {
                 Some(value) => _ = self.plugin_data.records.insert(id, value),
@@ -66,14 +66,14 @@ impl LocalState {
     pub(super) fn prune_records(&mut self) {
         let is_kept = |name: &String| {
             self.model().networks.contains_key(name)
-                || self.skipped.iter().any(|skipped| is_skipped_network(skipped, name))
+                || self.skipped_objects.iter().any(|skipped| is_skipped_network(skipped, name))
         };
         let ids = self.plugin_data.records.keys();
         let orphans: Vec<_> = ids.filter(|id| !is_kept(&id.network)).cloned().collect();
         orphans.iter().for_each(|id| _ = self.plugin_data.records.remove(id));
         let edits: Vec<_> = orphans.into_iter().map(|id| Edit::Data(id, None)).collect();
         if !edits.is_empty()
-            && let Err(error) = self.write(&[], edits)
+            && let Err(error) = self.write_store(&[], edits)
         {
             tracing::error!(%error, "cannot delete the plugin data of a removed network");
         }

@@ -16,7 +16,7 @@ use switch::plane::{remove_forgotten, site};
 use super::apply::FullPlan;
 use super::records::PluginData;
 use super::{ClusterHooks, LocalState, ObjectMap};
-use crate::error::list;
+use crate::error::join_errors;
 use crate::keys::KeyExchange;
 use crate::{Error, Kind, kind};
 
@@ -39,7 +39,7 @@ impl LocalState {
             store,
             objects: stored.objects.drain(..).map(with_key).collect(),
             validator: ObjectValidator::default(),
-            skipped: Vec::new(),
+            skipped_objects: Vec::new(),
             switch,
             stored_devices: stored.sites.drain(..).collect(),
             departing_devices: Vec::new(),
@@ -83,21 +83,21 @@ impl LocalState {
                         return Err(Error::Plan(errors));
                     }
                     tracing::error!(
-                        error = list(&errors),
+                        error = join_errors(&errors),
                         "releasing stored addresses or published ports that conflict with the \
                          configuration"
                     );
                 }
                 full => {
-                    let full = full?;
+                    let full_plan = full?;
                     // Inherited cluster objects may not fit the plan, because the previous process may have had a different configuration.
-                    if !self.drop_unplanned_cluster_objects(full.plan.next.model()) {
-                        break full;
+                    if !self.drop_unplanned_cluster_objects(full_plan.plan.next.model()) {
+                        break full_plan;
                     }
                 }
             }
         };
-        (self.validator, self.skipped) = (validator, skipped);
+        (self.validator, self.skipped_objects) = (validator, skipped);
         self.log_skipped_objects();
         plan.next.forget_owners();
         if self.stored_devices.iter().any(|device| self.is_shared_link(device)) {
@@ -130,8 +130,8 @@ impl LocalState {
 
     /// Removes the unused devices that earlier runs have left in heddle's own namespaces.
     pub(crate) fn clean_private_namespaces(&mut self) {
-        let is_known = |name: &str| self.model().endpoints.contains_key(name);
-        if let Err(error) = remove_forgotten(self.switch.instance(), is_known) {
+        let is_endpoint = |name: &str| self.model().endpoints.contains_key(name);
+        if let Err(error) = remove_forgotten(self.switch.instance(), is_endpoint) {
             tracing::warn!(%error, "cannot remove stale devices of an earlier run");
         }
         if let Err(error) = self.switch.plane.backstage_mut().sweep() {
@@ -148,23 +148,23 @@ impl LocalState {
                 service.is_some_and(|service| service.origin == Origin::Cluster)
             }
             Stored::Remote(body) => {
-                kind::remote(model, body).is_some_and(|remote| remote.origin != Origin::File)
+                kind::find_remote(model, body).is_some_and(|remote| remote.origin != Origin::File)
             }
             _ => true,
         };
         let (count, objects) = (self.objects.len(), self.objects.iter());
-        let retained =
+        let kept_objects =
             objects.filter(|((_, key), object)| !kind::is_cluster_key(key) || is_planned(object));
-        self.objects = retained.map(|(key, object)| (key.clone(), object.clone())).collect();
+        self.objects = kept_objects.map(|(key, object)| (key.clone(), object.clone())).collect();
         self.objects.len() < count
     }
 
     /// Removes the devices of endpoints that were removed while heddle was down, or just before a
     /// crash.
     fn remove_stale_devices(&mut self, model: &Model) {
-        let in_use = model.endpoints.values().filter_map(|e| site(self.switch.instance(), e));
-        let in_use: HashSet<DeviceLocation> = in_use.collect();
-        for device in self.stored_devices.difference(&in_use) {
+        let used_devices = model.endpoints.values().filter_map(|e| site(self.switch.instance(), e));
+        let used_devices: HashSet<DeviceLocation> = used_devices.collect();
+        for device in self.stored_devices.difference(&used_devices) {
             if self.is_shared_link(device) {
                 self.switch.host_network.clear(device);
             }

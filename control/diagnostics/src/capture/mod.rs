@@ -74,7 +74,7 @@ pub struct Capture {
     last_tables: Option<Arc<Tables>>,
     remaining_frames: Option<u64>,
     start_time: Duration,
-    frame: Vec<u8>,
+    frame_buffer: Vec<u8>,
 }
 
 struct SelectedPort {
@@ -88,7 +88,7 @@ struct Interface {
     name: String,
     written: u64,
     /// The frames that the capture had missed on this port, because of full rings, when the pcapng interface was created.
-    missed: u64,
+    missed_at_start: u64,
     /// The port's counters for [`PORT_DROP_REASONS`] when the pcapng interface was created.
     device_drops: DeviceDrops,
 }
@@ -102,21 +102,21 @@ impl Capture {
     pub fn start(switch: &Switch, request: &Request) -> Result<Self, Error> {
         let model = switch.inventory.model();
         let filter = parse_filter(&[&request.filter], model)?;
-        let selected = SelectedPort::named(switch, &request.port)?;
+        let selected = SelectedPort::from_name(switch, &request.port)?;
         if !BUFFER_RANGE.contains(&request.buffer) {
             return Err(Error::Buffer { found: request.buffer });
         }
         let start_time = since_epoch();
-        let origin = start_time.saturating_sub(switch.plane.now().into());
+        let clock_origin = start_time.saturating_sub(switch.plane.now().into());
         let mut capture = Self {
             selected,
             recordings: Vec::new(),
-            file: Pcapng::begin(origin, request.snaplen)?,
+            file: Pcapng::begin(clock_origin, request.snaplen)?,
             interfaces: HashMap::new(),
             last_tables: None,
             remaining_frames: request.count,
             start_time,
-            frame: Vec::new(),
+            frame_buffer: Vec::new(),
         };
         capture.describe_new_ports(switch);
         let snaplen = usize::try_from(request.snaplen).unwrap_or(usize::MAX);
@@ -166,7 +166,7 @@ impl Capture {
         let mut ports: Vec<_> = self.interfaces.iter().collect();
         ports.sort_by_key(|(_, interface)| interface.number);
         for (&port, interface) in ports {
-            let missed = missed_frames(&self.recordings, port) - interface.missed;
+            let missed = missed_frames(&self.recordings, port) - interface.missed_at_start;
             let comment = device_drop_comment(interface.device_drops, device_drops(switch, port));
             let statistics = Statistics { time, written: interface.written, missed, comment };
             self.file.statistics(interface.number, &statistics);
@@ -206,10 +206,10 @@ impl Capture {
             return;
         }
         let interface = Interface {
-            number: self.file.interface(name, description),
+            number: self.file.add_interface(name, description),
             name: name.to_owned(),
             written: 0,
-            missed: missed_frames(&self.recordings, port),
+            missed_at_start: missed_frames(&self.recordings, port),
             device_drops: device_drops(switch, port),
         };
         self.interfaces.insert(port, interface);
@@ -220,7 +220,7 @@ impl Capture {
         let recordings = self.recordings.iter_mut();
         let pending = recordings.filter_map(|recording| Some((recording.next_at()?, recording)));
         let Some((_, recording)) = pending.min_by_key(|(time, _)| *time) else { return false };
-        let Some(record) = recording.take(&mut self.frame) else { return false };
+        let Some(record) = recording.take(&mut self.frame_buffer) else { return false };
         if !self.interfaces.contains_key(&record.port) {
             let name = format!("port {}", record.port);
             self.describe_port(switch, record.port, &name, "removed during the capture");
@@ -228,7 +228,7 @@ impl Capture {
         if let Some(interface) = self.interfaces.get_mut(&record.port) {
             interface.written += 1;
             self.remaining_frames = self.remaining_frames.map(|count| count - 1);
-            self.file.frame(interface.number, &record, &self.frame);
+            self.file.write_frame(interface.number, &record, &self.frame_buffer);
         }
         true
     }
@@ -236,7 +236,7 @@ impl Capture {
 
 impl SelectedPort {
     /// Looks up the port `name`. Returns `None` if the name is `all`, which selects every port.
-    fn named(switch: &Switch, name: &str) -> Result<Option<Self>, FilterError> {
+    fn from_name(switch: &Switch, name: &str) -> Result<Option<Self>, FilterError> {
         if name == ALL_PORTS {
             return Ok(None);
         }

@@ -23,9 +23,9 @@ use crate::trace::drop_text;
 pub(super) struct Pcapng {
     writer: PcapNgWriter<Vec<u8>>,
     /// The wall-clock time at which the workers' clock was zero.
-    origin: Duration,
+    clock_origin: Duration,
     snaplen: u32,
-    interfaces: u32,
+    interface_count: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -45,8 +45,8 @@ const FLAG_INBOUND: u32 = 1;
 const FLAG_OUTBOUND: u32 = 2;
 
 impl Pcapng {
-    /// Starts a section. `origin` is the wall-clock time at which the workers' clock was zero.
-    pub(super) fn begin(origin: Duration, snaplen: u32) -> Result<Self, PcapError> {
+    /// Starts a section. `clock_origin` is the wall-clock time at which the workers' clock was zero.
+    pub(super) fn begin(clock_origin: Duration, snaplen: u32) -> Result<Self, PcapError> {
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         let section = SectionHeaderBlock {
             endianness: Endianness::Little,
@@ -54,11 +54,11 @@ impl Pcapng {
             ..SectionHeaderBlock::default()
         };
         let writer = PcapNgWriter::with_section_header(Vec::new(), section)?;
-        Ok(Self { writer, origin, snaplen, interfaces: 0 })
+        Ok(Self { writer, clock_origin, snaplen, interface_count: 0 })
     }
 
     /// Writes an interface description, and returns the interface's number.
-    pub(super) fn interface(&mut self, name: &str, description: &str) -> u32 {
+    pub(super) fn add_interface(&mut self, name: &str, description: &str) -> u32 {
         use InterfaceDescriptionOption::{IfDescription, IfName, IfTsResol};
         let options = vec![
             IfName(Cow::Borrowed(name)),
@@ -69,11 +69,11 @@ impl Pcapng {
         let block = InterfaceDescriptionBlock { linktype, snaplen, options };
         // The writer keeps interface descriptions, so they must be owned.
         self.write(block.into_owned());
-        self.interfaces += 1;
-        self.interfaces - 1
+        self.interface_count += 1;
+        self.interface_count - 1
     }
 
-    pub(super) fn frame(&mut self, interface: u32, record: &Record, bytes: &[u8]) {
+    pub(super) fn write_frame(&mut self, interface: u32, record: &Record, bytes: &[u8]) {
         use EnhancedPacketOption::{Comment, Flags};
         let direction = if record.event == Event::Sent { FLAG_OUTBOUND } else { FLAG_INBOUND };
         let mut options = vec![Flags(direction)];
@@ -81,7 +81,7 @@ impl Pcapng {
         options.extend(offload_comment(record.offload).map(|text| Comment(text.into())));
         self.write(EnhancedPacketBlock {
             interface_id: interface,
-            timestamp: self.origin + Duration::from(record.at),
+            timestamp: self.clock_origin + Duration::from(record.at),
             original_len: record.len,
             data: Cow::Borrowed(bytes),
             options,
@@ -159,7 +159,7 @@ mod tests {
     }
 
     /// The bytes of a pcapng block as little-endian 32-bit words.
-    fn words(bytes: &[u8]) -> Vec<u32> {
+    fn to_words(bytes: &[u8]) -> Vec<u32> {
         let (words, rest) = bytes.as_chunks::<4>();
         assert!(rest.is_empty(), "blocks are aligned");
         words.iter().map(|word| u32::from_le_bytes(*word)).collect()
@@ -169,7 +169,7 @@ mod tests {
     fn text(text: &str) -> Vec<u32> {
         let mut bytes = text.as_bytes().to_vec();
         bytes.resize(bytes.len().next_multiple_of(4), 0);
-        words(&bytes)
+        to_words(&bytes)
     }
 
     fn option(code: u32, length: usize) -> u32 {
@@ -185,7 +185,7 @@ mod tests {
 
     fn file_with_interface() -> Pcapng {
         let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
-        file.interface("web-1", "network web");
+        file.add_interface("web-1", "network web");
         file.take();
         file
     }
@@ -196,27 +196,27 @@ mod tests {
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         // The section header's body: byte-order magic, version 1.0, unspecified section length, and the `shb_userappl` option.
         let head = [0x1a2b_3c4d, 1, u32::MAX, u32::MAX, option(4, application.len())];
-        assert_eq!(words(&file.take()), block(0x0a0d_0d0a, &[&head, &text(application), &[0]]));
+        assert_eq!(to_words(&file.take()), block(0x0a0d_0d0a, &[&head, &text(application), &[0]]));
 
-        assert_eq!(file.interface("web-1", "network web"), 0);
+        assert_eq!(file.add_interface("web-1", "network web"), 0);
         let name = [&[option(2, 5)][..], &text("web-1")].concat();
         let description = [&[option(3, 11)][..], &text("network web")].concat();
         // Link type 1 (Ethernet), snap length, options.
         let expected = block(1, &[&[1, 65_549], &name, &description, &[option(9, 1), 9, 0]]);
-        assert_eq!(words(&file.take()), expected);
-        assert_eq!(file.interface("web-2", "network web"), 1);
+        assert_eq!(to_words(&file.take()), expected);
+        assert_eq!(file.add_interface("web-2", "network web"), 1);
     }
 
     #[test]
     fn packet_block_matches_the_format() {
         let mut file = file_with_interface();
         for (event, direction) in [(Event::Received, 1), (Event::Sent, 2)] {
-            file.frame(0, &record(event, Offload::PLAIN), &[1, 2, 3, 4, 5]);
+            file.write_frame(0, &record(event, Offload::PLAIN), &[1, 2, 3, 4, 5]);
             let time = 1_700_000_000_000_000_067_u64;
             let (high, low) = ((time >> 32) as u32, u32::try_from(time & 0xffff_ffff).unwrap());
             let frame = [0, high, low, 5, 257, 0x0403_0201, 5];
             let options = [option(2, 4), direction, 0];
-            assert_eq!(words(&file.take()), block(6, &[&frame, &options]));
+            assert_eq!(to_words(&file.take()), block(6, &[&frame, &options]));
         }
     }
 
@@ -230,7 +230,7 @@ mod tests {
         let counts = [option(4, 8), 67 + 257, 0, option(5, 8), 257, 0, option(8, 8), 67, 0];
         let expected =
             block(5, &[&[0, 7, 9], &times, &counts, &[option(1, 5)], &text("seven"), &[0]]);
-        assert_eq!(words(&file.take()), expected);
+        assert_eq!(to_words(&file.take()), expected);
     }
 
     #[test]

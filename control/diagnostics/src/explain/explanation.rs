@@ -89,11 +89,11 @@ impl Explanation {
         let all_events = events.iter().chain(answers);
         let lines = all_events.map(|event| TraceLine { told: event, names }.without_timestamp());
         let lines = lines.chain(kernel.map(|text| format!("  kernel   {text}")));
-        let lines = lines.chain(result.offload.as_ref().map(FlowOffload::line));
-        Self { text: result.text(verdict, lines.collect()), ..result }
+        let lines = lines.chain(result.offload.as_ref().map(FlowOffload::to_line));
+        Self { text: result.to_text(verdict, lines.collect()), ..result }
     }
 
-    fn text(&self, verdict: Option<Verdict>, trace_lines: Vec<String>) -> String {
+    fn to_text(&self, verdict: Option<Verdict>, trace_lines: Vec<String>) -> String {
         let to = self.to.join(", ");
         let result = match verdict {
             _ if !self.passes => "not delivered".to_owned(),

@@ -95,9 +95,9 @@ impl HostKernel<'_> {
     fn dnat_target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
         let underlay = self.model.underlay.as_deref();
         let is_underlay = underlay.is_some_and(|underlay| underlay.address == to.ip());
-        let mut bypassed = self.setup.bypassed.iter();
+        let mut xdp_ports = self.setup.bypassed.iter();
         let is_redirected_by_xdp = is_underlay
-            && bypassed.any(|(number, ports)| *number == protocol && ports.contains(&to.port()));
+            && xdp_ports.any(|(number, ports)| *number == protocol && ports.contains(&to.port()));
         let is_local = is_underlay || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
         self.networks
             .target(self.setup, protocol, to)

@@ -35,7 +35,7 @@ impl HostCapture {
         let capture = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let frame = Reader::new(capture.as_slice()).ok()?.record().ok()??.bytes;
         let flow = parse_flow(&frame).filter(|_| frame.starts_with(&mac.0))?;
-        Some(match is_live.then(|| flow.onward_by(link, device)) {
+        Some(match is_live.then(|| flow.path_from_device(link, device)) {
             Some(Ok(onward)) => KernelVerdict::of(&onward, flow.is_new),
             Some(Err(error)) => KernelVerdict::pass(&format!("its rules cannot be read: {error}")),
             None => KernelVerdict::pass("its rules are not checked with --config"),
@@ -56,7 +56,7 @@ impl Write for HostCapture {
 impl KernelVerdict {
     /// The kernel's routing and firewall result for a client's packet to a published port, after DNAT.
     pub(super) fn inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
-        match flow.inbound_by(link, device, original) {
+        match flow.path_to_device(link, device, original) {
             Ok(Some(onward)) => Self::of(&onward, flow.is_new),
             Ok(None) => Self::pass("its rules are not checked for the host's own packets"),
             Err(error) => Self::pass(&format!("its rules cannot be read: {error}")),

@@ -10,7 +10,7 @@ use model::{Endpoint, Model, Network, Peer, Underlay, Uplink};
 use pipelines::tables::trunk::{Tagging, Trunk};
 use thiserror::Error;
 
-use super::packet::{frame, neighbor_request, packet, tunneled};
+use super::packet::{frame, ip_packet, neighbor_request, vxlan_frame};
 use super::request::{End, Flow, Host, Packet, Protocol, Question};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ enum IngressPort<'m> {
 }
 
 impl<'m> IngressPort<'m> {
-    fn named(model: &'m Model, name: &str) -> Option<Self> {
+    fn from_name(model: &'m Model, name: &str) -> Option<Self> {
         let endpoint = model.endpoints.get(name).or_else(|| model.bridge_port(name));
         let endpoint = endpoint.map(|port| Self::Endpoint(port));
         let uplink =
@@ -113,10 +113,10 @@ pub(super) fn build_ingress_frame(
     request: &Question,
     is_syn: bool,
 ) -> Result<IngressFrame, RequestError> {
-    let named = |name: &String| {
-        IngressPort::named(model, name).ok_or_else(|| RequestError::NoPort(name.clone()))
+    let find_port = |name: &String| {
+        IngressPort::from_name(model, name).ok_or_else(|| RequestError::NoPort(name.clone()))
     };
-    let from = request.from.as_ref().map(named).transpose()?;
+    let from = request.from.as_ref().map(find_port).transpose()?;
     match &request.packet {
         Packet::Flow(flow) => match from.map_or_else(|| find_sender(model, flow), Ok)? {
             IngressPort::Underlay(underlay) => underlay_ingress_frame(underlay, flow, is_syn),
@@ -135,8 +135,8 @@ pub(super) fn build_ingress_frame(
 fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let (pairs, rest) = hex.as_bytes().as_chunks::<2>();
-    let pair = |[high, low]: &[u8; 2]| Some(digit(*high)? << 4 | digit(*low)?);
-    rest.is_empty().then(|| pairs.iter().map(pair).collect())?
+    let decode_byte = |[high, low]: &[u8; 2]| Some(digit(*high)? << 4 | digit(*low)?);
+    rest.is_empty().then(|| pairs.iter().map(decode_byte).collect())?
 }
 
 /// The port of the endpoint that has a frame's source MAC address.
@@ -163,14 +163,14 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
         let ports = candidates.iter().map(|ingress| ingress.name().to_owned()).collect();
         return Err(RequestError::Ambiguous(flow.source.host.to_string(), ports));
     }
-    let external = || match flow.source.host {
+    let external_port = || match flow.source.host {
         Host::Address(source) => {
             ingress_port_of_external_source(model, source, &flow.destination.host)
         }
         Host::Name(_) => None,
     };
-    let no_sender = || RequestError::NoSender(flow.source.host.to_string());
-    candidates.pop().or_else(external).ok_or_else(no_sender)
+    let no_sender_error = || RequestError::NoSender(flow.source.host.to_string());
+    candidates.pop().or_else(external_port).ok_or_else(no_sender_error)
 }
 
 /// The ingress port for an external source: the underlay if the destination is this host's address, otherwise the uplink
@@ -227,7 +227,7 @@ pub(super) fn build_packet(
     ends: [SocketAddr; 2],
     is_syn: bool,
 ) -> Result<(u16, Vec<u8>), RequestError> {
-    packet(flow.protocol, ends, flow.payload, is_syn)
+    ip_packet(flow.protocol, ends, flow.payload, is_syn)
         .ok_or(RequestError::Versions(ends[0].ip(), ends[1].ip()))
 }
 
@@ -239,7 +239,7 @@ struct InternalFlow<'m> {
     segment: SegmentId,
     vlan: Option<u16>,
     ends: [IpAddr; 2],
-    mac: MacAddr,
+    source_mac: MacAddr,
 }
 
 enum NextHop {
@@ -252,27 +252,28 @@ impl<'m> InternalFlow<'m> {
     fn new(model: &'m Model, ingress: IngressPort<'m>, flow: &Flow) -> Result<Self, RequestError> {
         let network = select_network(model, ingress, flow)?;
         let (segment, vlan) = segment_and_vlan(ingress, network, flow.vlan);
-        let ends = resolve_ends(model, network, segment, ingress, flow)?;
+        let ends = resolve_addresses(model, network, segment, ingress, flow)?;
         let target = BackendTarget::Address(ends[0], None);
-        let mac = match ingress {
+        let source_mac = match ingress {
             IngressPort::Endpoint(endpoint) => endpoint.mac,
             _ => model.resident(segment, &target).map_or(EXTERNAL_MAC, |endpoint| endpoint.mac),
         };
-        Ok(Self { model, ingress, network, segment, vlan, ends, mac })
+        Ok(Self { model, ingress, network, segment, vlan, ends, source_mac })
     }
 
     fn build_ingress_frame(&self, flow: &Flow, is_syn: bool) -> Result<IngressFrame, RequestError> {
         let ends = sockets(flow, self.ends)?;
         let packet = build_packet(flow, ends, is_syn)?;
         let (frame, note) = match self.next_hop() {
-            NextHop::Mac(to) => (frame([self.mac, to], self.vlan, &packet), None),
+            NextHop::Mac(to) => (frame([self.source_mac, to], self.vlan, &packet), None),
             NextHop::Unknown(address) => {
                 let note = format!(
                     "no known endpoint in {} has {address}: showing the ARP or ND request that \
                      the source sends first",
                     self.network.spec.name
                 );
-                let solicitation = neighbor_request(self.mac, self.vlan, [self.ends[0], address]);
+                let solicitation =
+                    neighbor_request(self.source_mac, self.vlan, [self.ends[0], address]);
                 let versions = || RequestError::Versions(self.ends[0], address);
                 (solicitation.ok_or_else(versions)?, Some(note))
             }
@@ -314,12 +315,12 @@ impl<'m> InternalFlow<'m> {
     /// Encapsulates a frame as a peer sends it. An encrypted packet is simulated after decryption, at the peer's
     /// port.
     fn encapsulate(&self, peer: &Peer, inner: &[u8]) -> Result<(PortId, Vec<u8>), RequestError> {
-        let no_network = || RequestError::NoNetwork(peer.spec.name.clone());
-        let underlay = self.model.underlay.as_ref().ok_or_else(no_network)?;
-        let vni = self.network.vni.ok_or_else(no_network)?;
+        let no_network_error = || RequestError::NoNetwork(peer.spec.name.clone());
+        let underlay = self.model.underlay.as_ref().ok_or_else(no_network_error)?;
+        let vni = self.network.vni.ok_or_else(no_network_error)?;
         let hosts = [peer.spec.address, underlay.address];
         let frame =
-            tunneled([EXTERNAL_MAC, underlay.mac], hosts, vni, underlay.spec.vxlan_port, inner);
+            vxlan_frame([EXTERNAL_MAC, underlay.mac], hosts, vni, underlay.spec.vxlan_port, inner);
         let frame = frame.ok_or(RequestError::Versions(hosts[0], hosts[1]))?;
         Ok((if self.network.spec.is_encrypted() { peer.id } else { underlay.id }, frame))
     }
@@ -352,7 +353,7 @@ fn segment_and_vlan(
     network: &Network,
     vlan: Option<u16>,
 ) -> (SegmentId, Option<u16>) {
-    let tag = |trunk: &Trunk, segment| match trunk.tagging(segment) {
+    let vlan_tag = |trunk: &Trunk, segment| match trunk.tagging(segment) {
         Some(Tagging::Tagged(vid)) => Some(vid.number()),
         _ => None,
     };
@@ -365,17 +366,17 @@ fn segment_and_vlan(
                 Some(vid) => trunk.segment(vid),
                 None => native.or_else(first_segment).unwrap_or_default(),
             };
-            (segment, vlan.or_else(|| tag(trunk, segment)))
+            (segment, vlan.or_else(|| vlan_tag(trunk, segment)))
         }
         (IngressPort::Uplink(uplink), None) => {
-            (network.id, vlan.or_else(|| tag(&uplink.trunk, network.id)))
+            (network.id, vlan.or_else(|| vlan_tag(&uplink.trunk, network.id)))
         }
         (_, None) => (network.id, vlan),
     }
 }
 
 /// Resolves the source and destination to addresses, of the same IP version if possible.
-fn resolve_ends(
+fn resolve_addresses(
     model: &Model,
     network: &Network,
     segment: SegmentId,

@@ -90,9 +90,9 @@ struct LiveState {
     tables: Arc<Tables>,
     fdb: Arc<fdb::Table>,
     /// The NAT conntrack table; `None` if it has never had an entry.
-    connections: Option<Arc<conntrack::Table>>,
+    nat_conntrack: Option<Arc<conntrack::Table>>,
     /// The ACL conntrack table; `None` if there are no ACLs.
-    flows: Option<Arc<conntrack::Table>>,
+    acl_conntrack: Option<Arc<conntrack::Table>>,
     offload: OffloadState,
 }
 
@@ -109,8 +109,8 @@ impl Simulator {
         let live = LiveState {
             tables: plane.tables(),
             fdb: Arc::clone(plane.fdb()),
-            connections: has_nat_entries.then(|| Arc::clone(plane.connections())),
-            flows: has_acls.then(|| Arc::clone(plane.flows())),
+            nat_conntrack: has_nat_entries.then(|| Arc::clone(plane.connections())),
+            acl_conntrack: has_acls.then(|| Arc::clone(plane.flows())),
             offload: OffloadState::of(plane),
         };
         let setup = switch.host_network.applied().cloned();
@@ -141,8 +141,8 @@ impl Simulator {
         let (mut input, step) = self.build_ingress_frame(request, true)?;
         let live = self.live.as_ref();
         let copy_table = |table| self.copy_conntrack(table, &input);
-        let connections = copy_table(live.and_then(|live| live.connections.as_deref()))?;
-        let flows = copy_table(live.and_then(|live| live.flows.as_deref()))?;
+        let connections = copy_table(live.and_then(|live| live.nat_conntrack.as_deref()))?;
+        let flows = copy_table(live.and_then(|live| live.acl_conntrack.as_deref()))?;
         if let Some((table, sockets)) = connections.as_ref().zip(input.sockets)
             && table
                 .iter(self.now.tick())
@@ -150,7 +150,7 @@ impl Simulator {
         {
             input = self.build_ingress_frame(request, false)?.0;
         }
-        let mut engine = self.engine(&input, connections, flows)?;
+        let mut engine = self.build_engine(&input, connections, flows)?;
         let clock = Arc::new(ReplayClock::default());
         let host_devices = self.host_devices();
         let captures: BTreeMap<_, _> =
@@ -211,7 +211,7 @@ impl Simulator {
     }
 
     /// Builds an offline engine with private copies of the FDB and conntrack entries that the simulated packet can match.
-    fn engine(
+    fn build_engine(
         &self,
         input: &IngressFrame,
         connections: Option<conntrack::Table>,
@@ -251,8 +251,8 @@ impl Simulator {
             IpAddr::V4(address) => v4.contains(&address.octets()),
             IpAddr::V6(address) => v6.contains(&address.octets()),
         };
-        let lines = SharedLines::create("heddle-explain", conntrack::LAYOUT, table.lines())?;
-        Ok(Some(table.copy(lines, self.now.tick(), |connection| {
+        let table_memory = SharedLines::create("heddle-explain", conntrack::LAYOUT, table.lines())?;
+        Ok(Some(table.copy(table_memory, self.now.tick(), |connection| {
             [connection.client, connection.backend, connection.service].into_iter().any(is_in_frame)
         })))
     }

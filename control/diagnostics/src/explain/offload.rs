@@ -26,7 +26,7 @@ pub struct FlowOffload {
 pub(super) struct OffloadState(Result<Arc<Devices>, String>);
 
 impl FlowOffload {
-    pub(super) fn line(&self) -> String {
+    pub(super) fn to_line(&self) -> String {
         match &self.reason {
             None => "  offload  yes: the kernel forwards the rest of the flow".to_owned(),
             Some(reason) => format!("  offload  no: {reason}"),

@@ -27,7 +27,7 @@ pub(super) fn frame(
 /// have different IP versions.
 ///
 /// A TCP segment is a SYN if `is_syn`, and otherwise an ACK.
-pub(super) fn packet(
+pub(super) fn ip_packet(
     protocol: Protocol,
     ends: Ends<SocketAddr>,
     payload: u16,
@@ -82,7 +82,7 @@ pub(super) fn neighbor_request(
     Some(frame([mac, to], vlan, &packet))
 }
 
-pub(super) fn tunneled(
+pub(super) fn vxlan_frame(
     macs: Ends<MacAddr>,
     hosts: Ends<IpAddr>,
     vni: Vni,

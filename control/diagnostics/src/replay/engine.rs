@@ -60,7 +60,7 @@ pub(crate) struct OfflineEngine {
     /// The counters of the tunnel ports, whose frames arrive on the underlay port.
     tunnel_counters: Vec<Arc<PortCounters>>,
     events: Consumer<TraceEvent>,
-    host: SteppedHost,
+    host_stack: SteppedHost,
     batch: Vec<Packet>,
     /// The time of the last FDB ageing sweep, in seconds; `None` before the first frame.
     last_sweep: Option<Tick>,
@@ -97,14 +97,14 @@ impl OfflineEngine {
             RingBuffer::new(2 * model.ports().count() + MAX_EVENTS_PER_VERDICT * (1 + BATCH));
         switch.follow(Some(Tracer::new(Filter::default(), producer)));
         let (to_worker, from_host) = RingBuffer::new(BATCH);
-        let (mut host, to_host) = SteppedHost::new(host_pool, to_worker);
+        let (mut host_stack, to_host) = SteppedHost::new(host_pool, to_worker);
         // There is only one worker, so it needs no ring to other workers.
         let (to, from) = (vec![None], vec![from_host]);
         let rings = Rings { to, from, host: Some(to_host), ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
         for network in model.networks.values() {
             engine.attach(network.host, Placement::Host, Arc::default());
-            host.join(network.host, GatewayConfig::of(network));
+            host_stack.join(network.host, GatewayConfig::of(network));
         }
         let mut tunnel_counters = Vec::new();
         if let Some(underlay) = &model.underlay {
@@ -120,7 +120,7 @@ impl OfflineEngine {
             counters: BTreeMap::new(),
             tunnel_counters,
             events,
-            host,
+            host_stack,
             batch: Vec::new(),
             last_sweep: None,
         })
@@ -191,7 +191,7 @@ impl OfflineEngine {
     }
 
     fn run_host_stack(&mut self, now: Nanos) {
-        while self.host.turn(now) {
+        while self.host_stack.turn(now) {
             self.engine.run_errands(&mut self.batch, now);
             self.engine.flush();
             self.engine.pool().collect();

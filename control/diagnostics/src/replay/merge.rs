@@ -27,7 +27,7 @@ pub(super) struct Frame {
 pub(super) struct Merge {
     sources: Vec<InputCapture>,
     /// A min-heap of the timestamp of each capture's next frame, with that capture's index in `sources`.
-    next: BinaryHeap<Reverse<(Nanos, usize)>>,
+    next_times: BinaryHeap<Reverse<(Nanos, usize)>>,
     /// The number of frames returned so far for each ingress port.
     frame_counts: BTreeMap<PortId, u64>,
 }
@@ -37,7 +37,7 @@ struct InputCapture {
     file: PathBuf,
     reader: Reader<File>,
     /// The latest timestamp so far, which is a lower bound for the remaining frames.
-    time: Nanos,
+    latest_time: Nanos,
     bytes: Vec<u8>,
 }
 
@@ -45,13 +45,13 @@ impl Merge {
     pub(super) fn add(&mut self, port: PortId, path: &Path, file: File) -> Result<(), Error> {
         let reader =
             Reader::new(file).map_err(|source| Error::Capture { file: path.into(), source })?;
-        let (time, bytes) = Default::default();
-        self.sources.push(InputCapture { port, file: path.into(), reader, time, bytes });
+        let (latest_time, bytes) = Default::default();
+        self.sources.push(InputCapture { port, file: path.into(), reader, latest_time, bytes });
         self.advance(self.sources.len() - 1)
     }
 
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, Error> {
-        let Some(Reverse((time, index))) = self.next.pop() else { return Ok(None) };
+        let Some(Reverse((time, index))) = self.next_times.pop() else { return Ok(None) };
         let source = &mut self.sources[index];
         let (port, bytes) = (source.port, std::mem::take(&mut source.bytes));
         self.advance(index)?;
@@ -66,9 +66,9 @@ impl Merge {
         let record =
             record.map_err(|error| Error::Capture { file: source.file.clone(), source: error })?;
         if let Some(Record { time, bytes }) = record {
-            source.time = source.time.max(time);
+            source.latest_time = source.latest_time.max(time);
             source.bytes = bytes;
-            self.next.push(Reverse((source.time, index)));
+            self.next_times.push(Reverse((source.latest_time, index)));
         }
         Ok(())
     }

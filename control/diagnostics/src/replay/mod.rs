@@ -107,7 +107,7 @@ pub enum Error {
 pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let model::check::Summary { config, model, .. } = model::check::check(&options.config)?;
     let names: Names = model.ports().map(|(port, name)| (port, name.to_owned())).collect();
-    let mut merge = open_inputs(options, &model)?;
+    let mut merged_inputs = open_inputs(options, &model)?;
     let clock = Arc::new(ReplayClock::default());
     let memory = usize::try_from(config.host.memory.0).unwrap_or(usize::MAX);
     let mut paths = PeerPaths::default();
@@ -130,7 +130,7 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
             summary.count_egress_and_drops(&ports, drops);
         }
     };
-    while let Some(mut frame) = merge.next_frame()? {
+    while let Some(mut frame) = merged_inputs.next_frame()? {
         release_held_fragments(&mut engine, &mut summary, frame.time);
         crate::addresses::fill_missing_macs(&model, Some(frame.port), &mut frame.bytes);
         clock.set(frame.time);
@@ -139,7 +139,7 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
         if options.json {
             JsonLine::new(&names, &frame, &outcome).write_to(lines).map_err(Error::Lines)?;
         }
-        summary.count(&frame, &outcome);
+        summary.count_frame(&frame, &outcome);
     }
     release_held_fragments(&mut engine, &mut summary, Nanos(u64::MAX));
     engine.close();

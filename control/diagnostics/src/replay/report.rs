@@ -35,11 +35,11 @@ impl<'a> JsonLine<'a> {
     pub(super) fn new(names: &'a Names, frame: &Frame, outcome: &FrameOutcome) -> Self {
         Self {
             time: frame.time.0,
-            port: name(names, frame.port),
+            port: port_name(names, frame.port),
             index: frame.index,
             verdict: verdict_word(outcome.verdict),
             reason: outcome.reason.map(|reason| describe_drop(reason).0),
-            to: outcome.to.iter().map(|&port| name(names, port)).collect(),
+            to: outcome.to.iter().map(|&port| port_name(names, port)).collect(),
         }
     }
 
@@ -82,9 +82,9 @@ impl Summary {
         Self { span: None, ports, punted: 0, dropped: BTreeMap::new() }
     }
 
-    pub(super) fn count(&mut self, frame: &Frame, outcome: &FrameOutcome) {
-        let first = self.span.map_or(frame.time, |(first, _)| first);
-        self.span = Some((first, frame.time));
+    pub(super) fn count_frame(&mut self, frame: &Frame, outcome: &FrameOutcome) {
+        let first_time = self.span.map_or(frame.time, |(first, _)| first);
+        self.span = Some((first_time, frame.time));
         self.ports.entry(frame.port).and_modify(|port| port.frames_in += 1);
         self.punted += u64::from(matches!(outcome.verdict, Verdict::Punt(_)));
         self.count_egress_and_drops(outcome.to.iter().chain(&outcome.answers), outcome.reason);
@@ -127,6 +127,6 @@ impl fmt::Display for Summary {
     }
 }
 
-fn name(names: &Names, port: PortId) -> &str {
+fn port_name(names: &Names, port: PortId) -> &str {
     names.get(&port).map_or("", String::as_str)
 }

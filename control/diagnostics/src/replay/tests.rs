@@ -43,15 +43,15 @@ isolated = true
 const PORTS: [(&str, &[&str]); 3] =
     [("alone", &["alone-1", "alone-2"]), ("lan", &["a", "b", "c"]), ("web", &["w1", "w2", "w3"])];
 
-const W1: [u8; 6] = [2, 0, 0, 0, 9, 1];
-const W2: [u8; 6] = [2, 0, 0, 0, 9, 2];
+const W1_MAC: [u8; 6] = [2, 0, 0, 0, 9, 1];
+const W2_MAC: [u8; 6] = [2, 0, 0, 0, 9, 2];
 const GATEWAY: [u8; 6] = [2, 0x42, 10, 0, 9, 1];
 const UNKNOWN_HOST: [u8; 6] = [2, 0, 0, 0, 7, 7];
-const V6: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 0x11).octets();
+const W1_IPV6: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 0x11).octets();
 const V6_GATEWAY: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 1).octets();
 
 /// The start time of all captures, in seconds.
-const START: u64 = 1_700_000_000;
+const START_SECONDS: u64 = 1_700_000_000;
 
 /// One frame of the corpus: port, nanoseconds since the start, bytes.
 type InputFrame = (&'static str, u64, Vec<u8>);
@@ -63,11 +63,11 @@ struct Replay {
 
 impl Replay {
     fn new(frames_in: &[InputFrame]) -> Self {
-        Self::with(&configuration(), frames_in)
+        Self::with_config(&configuration(), frames_in)
     }
 
     /// Writes the configuration, and one capture for each ingress port.
-    fn with(configuration: &str, frames_in: &[InputFrame]) -> Self {
+    fn with_config(configuration: &str, frames_in: &[InputFrame]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("heddle.toml");
         std::fs::write(&config, configuration).unwrap();
@@ -98,7 +98,7 @@ impl Replay {
         let mut frames = Vec::new();
         while let Some(record) = reader.next_packet() {
             let record = record.unwrap();
-            let time = record.timestamp - Duration::from_secs(START);
+            let time = record.timestamp - Duration::from_secs(START_SECONDS);
             frames.push((u64::try_from(time.as_nanos()).unwrap(), record.data.into_owned()));
         }
         frames
@@ -134,7 +134,7 @@ fn capture<'a>(frames_in: impl Iterator<Item = &'a InputFrame>) -> Vec<u8> {
     let header = PcapHeader { ts_resolution: TsResolution::NanoSecond, ..PcapHeader::default() };
     let mut writer = PcapWriter::with_header(Vec::new(), header).unwrap();
     for (_, time_ns, bytes) in frames_in {
-        let time = Duration::from_secs(START) + Duration::from_nanos(*time_ns);
+        let time = Duration::from_secs(START_SECONDS) + Duration::from_nanos(*time_ns);
         let length = u32::try_from(bytes.len()).unwrap();
         writer.write_packet(&PcapPacket::new(time, length, bytes)).unwrap();
     }
@@ -182,7 +182,7 @@ fn echo_v6(source: [u8; 6], from: [u8; 16]) -> Vec<u8> {
     frame
 }
 
-const SECOND: u64 = 1_000_000_000;
+const NS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Frames that cover every verdict in the three networks, and ageing.
 fn corpus() -> Vec<InputFrame> {
@@ -190,26 +190,26 @@ fn corpus() -> Vec<InputFrame> {
     let known_mac = [2, 0, 0, 0, 7, 2];
     let isolated_mac = [2, 0, 0, 0, 8, 1];
     vec![
-        ("w1", 0, udp(W1, W2, w1, [10, 0, 9, 12])),
-        ("w1", 1, arp_request(W1, w1, [10, 0, 9, 13])),
-        ("w1", 2, arp_request(W1, w1, gateway)),
-        ("w1", 3, solicitation(W1, V6, V6_GATEWAY)),
-        ("w1", 4, echo(W1, w1, gateway)),
-        ("w1", 5, echo_v6(W1, V6)),
-        ("w1", 6, udp(W2, W1, w1, [10, 0, 9, 12])),
-        ("w1", 7, udp(W1, W2, [10, 0, 9, 12], [10, 0, 9, 12])),
-        ("w1", 8, udp(W1, GATEWAY, w1, gateway)),
-        ("w1", 9, udp(W1, GATEWAY, w1, [192, 0, 2, 1])),
+        ("w1", 0, udp(W1_MAC, W2_MAC, w1, [10, 0, 9, 12])),
+        ("w1", 1, arp_request(W1_MAC, w1, [10, 0, 9, 13])),
+        ("w1", 2, arp_request(W1_MAC, w1, gateway)),
+        ("w1", 3, solicitation(W1_MAC, W1_IPV6, V6_GATEWAY)),
+        ("w1", 4, echo(W1_MAC, w1, gateway)),
+        ("w1", 5, echo_v6(W1_MAC, W1_IPV6)),
+        ("w1", 6, udp(W2_MAC, W1_MAC, w1, [10, 0, 9, 12])),
+        ("w1", 7, udp(W1_MAC, W2_MAC, [10, 0, 9, 12], [10, 0, 9, 12])),
+        ("w1", 8, udp(W1_MAC, GATEWAY, w1, gateway)),
+        ("w1", 9, udp(W1_MAC, GATEWAY, w1, [192, 0, 2, 1])),
         ("w1", 10, vec![0xff; 13]),
-        ("w1", 11, udp(W1, W1, w1, w1)),
+        ("w1", 11, udp(W1_MAC, W1_MAC, w1, w1)),
         ("alone-1", 20, udp(isolated_mac, [2, 0, 0, 0, 8, 2], [10, 0, 8, 11], [10, 0, 8, 12])),
         ("alone-1", 21, arp_request(isolated_mac, [10, 0, 8, 11], [10, 0, 8, 12])),
         ("a", 30, udp(UNKNOWN_HOST, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
-        ("b", SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("b", 300 * SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("b", 301 * SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("c", 301 * SECOND, udp(UNKNOWN_HOST, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
-        ("b", 302 * SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", NS_PER_SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", 300 * NS_PER_SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", 301 * NS_PER_SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("c", 301 * NS_PER_SECOND, udp(UNKNOWN_HOST, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
+        ("b", 302 * NS_PER_SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
     ]
 }
 
@@ -246,7 +246,7 @@ fn assert_outcomes(frames_in: &[InputFrame], outcomes: &[Expected], lines: &str)
     let mut times: Vec<_> = frames_in.iter().map(|frame_in| frame_in.1).collect();
     times.sort_unstable();
     let expected = times.iter().zip(outcomes).map(|(time_ns, (port, index, verdict, reason, to))| {
-        let time = START * SECOND + time_ns;
+        let time = START_SECONDS * NS_PER_SECOND + time_ns;
         json!({ "time": time, "port": port, "index": index, "verdict": verdict, "reason": reason,
             "to": to })
     });
@@ -286,7 +286,7 @@ fn transmitted_frames_are_written_to_captures() {
     let replies = replay.output_of("w1");
     assert_eq!(replies.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [2, 3, 4, 5, 8]);
     for (_, reply) in replies {
-        assert_eq!((&reply[..6], &reply[6..12]), (&W1[..], &GATEWAY[..]));
+        assert_eq!((&reply[..6], &reply[6..12]), (&W1_MAC[..], &GATEWAY[..]));
     }
 }
 
@@ -310,15 +310,15 @@ fn equal_timestamps_keep_the_order_of_the_inputs() {
     let frames_in =
         vec![("b", 5, frame(2)), ("a", 5, frame(1)), ("a", 4, frame(1)), ("c", 5, frame(3))];
     let mut replay = Replay::new(&frames_in);
-    let order = |replay: &Replay| -> Vec<String> {
+    let port_order = |replay: &Replay| -> Vec<String> {
         let (_, lines) = replay.run();
         let port = |line| serde_json::from_str::<Value>(line).unwrap()["port"].to_string();
         lines.lines().map(port).collect()
     };
     // A frame whose timestamp is earlier than its predecessor's in the same capture gets the predecessor's timestamp.
-    assert_eq!(order(&replay), ["\"b\"", "\"a\"", "\"a\"", "\"c\""]);
+    assert_eq!(port_order(&replay), ["\"b\"", "\"a\"", "\"a\"", "\"c\""]);
     replay.options.inputs.reverse();
-    assert_eq!(order(&replay), ["\"c\"", "\"a\"", "\"a\"", "\"b\""]);
+    assert_eq!(port_order(&replay), ["\"c\"", "\"a\"", "\"a\"", "\"b\""]);
 }
 
 #[test]

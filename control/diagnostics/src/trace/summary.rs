@@ -93,9 +93,9 @@ mod tests {
                 for offset in 0..=255 {
                     let layers =
                         Layers { kind, l3: offset, l4: offset, protocol, ..Layers::default() };
-                    let head =
+                    let summary =
                         FrameSummary { layers, bytes: &bytes[..usize::from(offset).min(80)] };
-                    let text = head.to_string();
+                    let text = summary.to_string();
                     assert!(text.is_empty() == (offset < 14), "{text}");
                 }
             }

@@ -31,7 +31,7 @@ impl Access {
     }
 
     /// The allow rules for one IP version.
-    pub(super) fn rules(&self, networks: &Networks, version: Version) -> Vec<Allow> {
+    pub(super) fn allow_rules(&self, networks: &Networks, version: Version) -> Vec<Allow> {
         let is_v4 = version == Version::V4;
         let is_used = self.subnets.iter().any(|subnet| subnet.addr().is_ipv4() == is_v4);
         let mut devices = BTreeMap::from_iter(is_used.then(|| (self.device.clone(), false)));
@@ -58,7 +58,7 @@ impl Access {
     pub(crate) fn of(setup: &Setup, networks: &Networks) -> Self {
         let transits =
             setup.transits.iter().filter(|transit| setup.forwards(transit.heddle.is_ipv4()));
-        let subnets = transits.flat_map(|transit| sources(setup, transit)).collect();
+        let subnets = transits.flat_map(|transit| source_subnets(setup, transit)).collect();
         let mut traffic = Vec::new();
         if setup.transits.iter().any(|transit| transit.has_egress) {
             traffic.extend([Traffic::Egress, Traffic::Replies]);
@@ -74,7 +74,7 @@ impl Access {
 
 /// The source subnets of the packets that heddle passes to the kernel, in the IP version of `transit`: the routed subnets or, without any,
 /// heddle's own SNAT address.
-fn sources(setup: &Setup, transit: &Transit) -> Vec<IpNet> {
+fn source_subnets(setup: &Setup, transit: &Transit) -> Vec<IpNet> {
     let subnets = setup.subnets.iter().filter(|subnet| !subnet.is_internal);
     let subnets = subnets.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());
     let prefixes: Vec<_> = subnets.map(|subnet| subnet.prefix).collect();

@@ -119,7 +119,7 @@ fn scope(packet: &Packet, stage: &Stage) -> Scope {
 fn iptables_match(packet: &Packet, stage: &Stage) -> String {
     let input = format!("-i {}", iptables_device(&packet.input.name));
     let output = iptables_device(&packet.output.clone().unwrap_or_default().name);
-    let service = match service(packet) {
+    let service = match service_port(packet) {
         Some((protocol, side, port)) => format!("-p {protocol} --{side} {port}"),
         None => format!("-p {}", packet.protocol),
     };
@@ -143,7 +143,7 @@ fn iptables_match(packet: &Packet, stage: &Stage) -> String {
 fn nft_match(packet: &Packet, stage: &Stage) -> String {
     let input = nft_device("iif", &packet.input);
     let output = nft_device("oif", &packet.output.clone().unwrap_or_default());
-    let service = match service(packet) {
+    let service = match service_port(packet) {
         Some((protocol, side, port)) => format!("{protocol} {side} {port}"),
         None => format!("meta l4proto {}", packet.protocol),
     };
@@ -167,7 +167,7 @@ fn firewalld_fix(table: &Table, chain: &str, packet: &Packet) -> Option<String> 
         return None;
     }
     let is_for_host = packet.output.is_none() && packet.subnet.is_none();
-    Some(match (is_for_host, service(packet)) {
+    Some(match (is_for_host, service_port(packet)) {
         (true, Some((protocol, _, port))) => format!("firewall-cmd --add-port={port}/{protocol}"),
         (true, None) => format!("firewall-cmd --add-protocol={}", packet.protocol),
         _ if table.has_zone(&packet.input.name) => return None,
@@ -179,7 +179,7 @@ fn firewalld_fix(table: &Table, chain: &str, packet: &Packet) -> Option<String> 
 }
 
 /// The packet's protocol name, which port field holds the server's port, and that port's number; `None` if it has no such port.
-fn service(packet: &Packet) -> Option<(&'static str, &'static str, u16)> {
+fn service_port(packet: &Packet) -> Option<(&'static str, &'static str, u16)> {
     let name = match packet.protocol {
         protocol::TCP => "tcp",
         protocol::UDP => "udp",

@@ -21,11 +21,11 @@ impl Ruleset {
 
     /// The verdict of the foreign chains in `hooks`.
     pub(super) fn evaluate_at(&self, hooks: &[Hook], packet: &Packet) -> Outcome {
-        let applies =
+        let table_applies =
             |table: &&Table| table.version.is_none_or(|version| version == packet.version);
         let mut outcome = Outcome::Passes;
         for &hook in hooks {
-            for table in self.tables.iter().filter(applies) {
+            for table in self.tables.iter().filter(table_applies) {
                 let chains =
                     table.chains.iter().filter(|(_, chain)| chain.hook == Some(hook as u32));
                 for (name, chain) in chains {
@@ -46,7 +46,7 @@ impl Table {
         let stage = |assume_probable| Stage::new(packet, hook, chain.priority, assume_probable);
         let run = |stage: &Stage| {
             let mut evaluation = Evaluation { table: self, packet, stage, visited: HashMap::new() };
-            evaluation.base_chain(name, chain.drops)
+            evaluation.eval_base_chain(name, chain.drops)
         };
         let certain_stage = stage(false);
         // Reply packets skip NAT chains. The rule listing lacks the chain's type, so infer it from the priority and the actions.
@@ -78,21 +78,21 @@ struct Evaluation<'a> {
 #[derive(Debug, Clone, Copy, Default)]
 struct Verdicts<'a> {
     accepts: bool,
-    returns: bool,
+    may_return: bool,
     /// The chain and number of the last rule that can drop the packet. The number is `None` for a chain's policy.
     drops: Option<(&'a str, Option<u64>)>,
 }
 
 impl<'a> Evaluation<'a> {
-    fn base_chain(&mut self, name: &'a str, policy_drops: bool) -> Outcome {
+    fn eval_base_chain(&mut self, name: &'a str, policy_drops: bool) -> Outcome {
         let mut verdicts = self.chain(name);
-        if verdicts.returns && policy_drops {
+        if verdicts.may_return && policy_drops {
             verdicts.drops = Some((name, None));
         }
         let Some((chain, rule)) = verdicts.drops else { return Outcome::Passes };
         let blocker =
             Blocker::at(self.table, chain, rule).with_fix(self.table, self.packet, self.stage);
-        let may_pass = verdicts.accepts || (verdicts.returns && !policy_drops);
+        let may_pass = verdicts.accepts || (verdicts.may_return && !policy_drops);
         if may_pass { Outcome::Unknown(blocker) } else { Outcome::Blocked(blocker) }
     }
 
@@ -101,43 +101,43 @@ impl<'a> Evaluation<'a> {
             return *verdicts;
         }
         // Insert a placeholder to stop recursion: the kernel rejects jump loops, but a listing that raced with a change can contain one.
-        self.visited.insert(name, Verdicts { returns: true, ..Verdicts::default() });
-        let verdicts = self.rules(name);
+        self.visited.insert(name, Verdicts { may_return: true, ..Verdicts::default() });
+        let verdicts = self.eval_rules(name);
         self.visited.insert(name, verdicts);
         verdicts
     }
 
-    fn rules(&mut self, name: &'a str) -> Verdicts<'a> {
+    fn eval_rules(&mut self, name: &'a str) -> Verdicts<'a> {
         let mut verdicts = Verdicts::default();
         for rule in self.table.chains.get(name).into_iter().flat_map(|chain| &chain.rules) {
             let matches = rule.matches(self.stage);
             if matches == Some(false) {
                 continue;
             }
-            let (rule_verdicts, continues) = self.action(name, rule);
+            let (rule_verdicts, continues) = self.eval_action(name, rule);
             verdicts.accepts |= rule_verdicts.accepts;
-            verdicts.returns |= rule_verdicts.returns;
+            verdicts.may_return |= rule_verdicts.may_return;
             verdicts.drops = rule_verdicts.drops.or(verdicts.drops);
             if matches == Some(true) && !continues {
                 return verdicts;
             }
         }
-        Verdicts { returns: true, ..verdicts }
+        Verdicts { may_return: true, ..verdicts }
     }
 
     /// The verdicts of a rule that matches, and whether the packet can also reach the next rule.
-    fn action(&mut self, chain: &'a str, rule: &'a Rule) -> (Verdicts<'a>, bool) {
+    fn eval_action(&mut self, chain: &'a str, rule: &'a Rule) -> (Verdicts<'a>, bool) {
         let (no_verdict, drops) = (Verdicts::default(), Some((chain, Some(rule.number))));
         match &rule.action {
             Action::Continue => (no_verdict, true),
             Action::Accept | Action::Translate => (Verdicts { accepts: true, ..no_verdict }, false),
             Action::Drop => (Verdicts { drops, ..no_verdict }, false),
-            Action::Return => (Verdicts { returns: true, ..no_verdict }, false),
+            Action::Return => (Verdicts { may_return: true, ..no_verdict }, false),
             Action::Unknown => (Verdicts { accepts: true, drops, ..no_verdict }, true),
             Action::Goto(target) => (self.chain(target), false),
             Action::Jump(target) => {
                 let verdicts = self.chain(target);
-                (Verdicts { returns: false, ..verdicts }, verdicts.returns)
+                (Verdicts { may_return: false, ..verdicts }, verdicts.may_return)
             }
         }
     }
@@ -148,7 +148,7 @@ impl Rule {
     fn matches(&self, stage: &Stage) -> Option<bool> {
         let mut result = Some(true);
         for condition in &self.conditions {
-            match condition.holds(stage) {
+            match condition.is_satisfied(stage) {
                 Some(false) => return Some(false),
                 Some(true) => {}
                 None => result = None,
@@ -160,7 +160,7 @@ impl Rule {
 
 impl Condition {
     /// Whether the packet at `stage` meets the condition; `None` if that is unknown.
-    pub(super) fn holds(&self, stage: &Stage) -> Option<bool> {
+    pub(super) fn is_satisfied(&self, stage: &Stage) -> Option<bool> {
         match self {
             Self::Constant(result) => Some(*result),
             Self::Unknown => None,

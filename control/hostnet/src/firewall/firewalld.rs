@@ -41,34 +41,34 @@ fn reconcile_device(
     let tables: Vec<_> = ruleset.tables.iter().filter(|table| table.is_firewalld()).collect();
     let has_zone = tables.iter().any(|table| table.has_zone(&device.replace('+', "~")));
     let marker = state.map(|state| state.join(format!("{MARKER_PREFIX}{device}")));
-    let mark = |is_own: bool| {
+    let set_marker = |is_own: bool| {
         let Some(path) = &marker else { return Ok(()) };
         let result = if is_own { fs::write(path, "") } else { fs::remove_file(path) };
         result.map_err(|source| Error::Marker { path: path.clone(), source })
     };
     if is_needed && !tables.is_empty() && !has_zone {
-        mark(true)?;
-        if !bind(device)? {
-            mark(false)?;
+        set_marker(true)?;
+        if !bind_to_zone(device)? {
+            set_marker(false)?;
         }
         return Ok(true);
     }
     if !is_needed && marker.as_deref().is_some_and(Path::exists) {
         if has_zone {
-            unbind(device)?;
+            unbind_from_zone(device)?;
         }
-        mark(false)?;
+        set_marker(false)?;
         return Ok(true);
     }
     Ok(false)
 }
 
 /// Binds the device to firewalld's zone `trusted`. Returns false if the device is already in another zone.
-fn bind(device: &str) -> Result<bool, ProgramError> {
+fn bind_to_zone(device: &str) -> Result<bool, ProgramError> {
     let program = Program::find("firewall-cmd")?;
     let arguments = ["--zone=trusted", &format!("--add-interface={device}")];
     match program.run(&arguments) {
-        Err(error) if error.code() == Some(EXIT_ZONE_CONFLICT) => return Ok(false),
+        Err(error) if error.exit_code() == Some(EXIT_ZONE_CONFLICT) => return Ok(false),
         result => result?,
     };
     let command = program.command_line(&arguments);
@@ -77,10 +77,10 @@ fn bind(device: &str) -> Result<bool, ProgramError> {
 }
 
 /// Removes the device from the zone `trusted`, unless the administrator has changed the binding or made it permanent.
-fn unbind(device: &str) -> Result<(), ProgramError> {
+fn unbind_from_zone(device: &str) -> Result<(), ProgramError> {
     let program = Program::find("firewall-cmd")?;
     let zone = |arguments: &[&str]| match program.run(arguments) {
-        Err(error) if error.code() == Some(EXIT_NO_ZONE) => Ok(None),
+        Err(error) if error.exit_code() == Some(EXIT_NO_ZONE) => Ok(None),
         result => result.map(|zone| Some(zone.trim().to_owned())),
     };
     let query = format!("--get-zone-of-interface={device}");

@@ -35,7 +35,7 @@ pub(super) fn reconcile(
     };
     let edits = plan(chain, device, if chain.drops { desired(version) } else { Vec::new() });
     for (edit, rule) in &edits {
-        apply(*edit, &rule.specification(device), backend, version)?;
+        apply(*edit, &rule.rule_spec(device), backend, version)?;
     }
     Ok(!edits.is_empty())
 }
@@ -108,7 +108,7 @@ impl Allow {
         })
     }
 
-    fn specification(&self, device: &str) -> String {
+    fn rule_spec(&self, device: &str) -> String {
         let conditions = match self {
             Self::From(name) => format!("-i {name}"),
             Self::To(name) => format!("-o {name} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT"),

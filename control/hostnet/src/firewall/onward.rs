@@ -48,12 +48,12 @@ pub enum Onward {
 impl Flow {
     /// Routes the packet as if `device` had received it, and evaluates the foreign rules for it.
     pub fn onward(&self, device: &str) -> Result<Onward, Error> {
-        self.onward_by(device, device)
+        self.path_from_device(device, device)
     }
 
     /// Like [`Flow::onward`], for a packet received on a network's own device. `link` is the device
     /// name from which heddle's nftables tables take their names.
-    pub fn onward_by(&self, link: &str, device: &str) -> Result<Onward, Error> {
+    pub fn path_from_device(&self, link: &str, device: &str) -> Result<Onward, Error> {
         let version = Version::of(self.destination);
         let mut packet = self.packet(device);
         if is_local(self.destination)? {
@@ -78,12 +78,12 @@ impl Flow {
     /// The path of a client's packet that was DNATed from `original` to an address behind `device`.
     /// `None` if the client is on this host, whose packets pass other hooks.
     pub fn inbound(&self, device: &str, original: IpAddr) -> Result<Option<Onward>, Error> {
-        self.inbound_by(device, device, original)
+        self.path_to_device(device, device, original)
     }
 
     /// Like [`Flow::inbound`], for a target behind a network's own device. `link` is the device
     /// name from which heddle's nftables tables take their names.
-    pub fn inbound_by(
+    pub fn path_to_device(
         &self,
         link: &str,
         device: &str,
@@ -129,7 +129,7 @@ impl Flow {
 
 /// The sysctl that disables IPv4 forwarding on `device` or on the device of the default route.
 pub fn disabled_ipv4_forwarding(device: Option<&str>) -> Option<String> {
-    let uplink = Device::towards(Version::V4.remote()).map(|uplink| uplink.name);
+    let uplink = Device::towards(Version::V4.internet_address()).map(|uplink| uplink.name);
     let mut devices = uplink.as_deref().into_iter().chain(device);
     devices.find_map(|device| disabled_forwarding(Version::V4, device))
 }

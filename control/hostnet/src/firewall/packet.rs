@@ -127,7 +127,7 @@ impl Version {
 
     /// A global unicast address that represents the Internet in an evaluation. Nothing is sent to
     /// it. Documentation addresses are unsuitable, because bogon filters drop them.
-    pub(super) const fn remote(self) -> IpAddr {
+    pub(super) const fn internet_address(self) -> IpAddr {
         self.select(
             IpAddr::V4(Ipv4Addr::new(100, 0, 0, 1)),
             IpAddr::V6(Ipv6Addr::new(0x2a00, 0, 0, 0, 0, 0, 0, 1)),
@@ -193,7 +193,7 @@ impl Packet {
         let no_device = Device::default();
         let output = self.output.as_ref().unwrap_or(&no_device);
         let number = |value: u32| value.to_ne_bytes().to_vec();
-        let by_connection = |new, dnat, reply| match self.connection {
+        let by_ct_state = |new, dnat, reply| match self.connection {
             Connection::New => number(new),
             Connection::Dnat => number(dnat),
             Connection::Reply => number(reply),
@@ -220,12 +220,14 @@ impl Packet {
             Field::Transport(offset, length) => {
                 return extract(self.transport_header(), offset, length);
             }
-            Field::State => by_connection(NEW, NEW, ESTABLISHED),
+            Field::State => by_ct_state(NEW, NEW, ESTABLISHED),
             Field::Status if is_published_reply => number(STATUS_REPLY | STATUS_DNAT),
             Field::XtState if is_published_reply => number(ESTABLISHED | XT_DNAT),
-            Field::Status => by_connection(0, STATUS_DNAT, STATUS_MASQUERADED_REPLY),
-            Field::XtState => by_connection(NEW, NEW | XT_DNAT, ESTABLISHED | XT_SNAT),
-            Field::DestinationType => number(if self.output.is_some() { UNICAST } else { LOCAL }),
+            Field::Status => by_ct_state(0, STATUS_DNAT, STATUS_MASQUERADED_REPLY),
+            Field::XtState => by_ct_state(NEW, NEW | XT_DNAT, ESTABLISHED | XT_SNAT),
+            Field::DestinationType => {
+                number(if self.output.is_some() { RTN_UNICAST } else { RTN_LOCAL })
+            }
         })
     }
 
@@ -234,11 +236,11 @@ impl Packet {
         header[self.version.select(9, 6)] = Some(self.protocol);
         if self.version == Version::V4 {
             // Not a fragment: conntrack reassembles before these hooks.
-            put(&mut header, 6, &[0, 0]);
+            write_at(&mut header, 6, &[0, 0]);
         }
         let offsets = self.version.select([12, 16], [8, 24]);
         for (offset, address) in offsets.into_iter().zip([self.source, self.destination]) {
-            put(&mut header, offset, &address.map(octets).unwrap_or_default());
+            write_at(&mut header, offset, &address.map(octets).unwrap_or_default());
         }
         header
     }
@@ -247,18 +249,18 @@ impl Packet {
         let mut header = vec![None; 20];
         let is_reply = self.connection == Connection::Reply;
         match self.protocol {
-            protocol::ICMP => put(&mut header, 0, &[if is_reply { 0 } else { 8 }, 0]),
-            protocol::ICMPV6 => put(&mut header, 0, &[if is_reply { 129 } else { 128 }, 0]),
+            protocol::ICMP => write_at(&mut header, 0, &[if is_reply { 0 } else { 8 }, 0]),
+            protocol::ICMPV6 => write_at(&mut header, 0, &[if is_reply { 129 } else { 128 }, 0]),
             _ => {
                 for (offset, port) in [(0, self.source_port), (2, self.destination_port)] {
                     if let Some(port) = port {
-                        put(&mut header, offset, &port.to_be_bytes());
+                        write_at(&mut header, offset, &port.to_be_bytes());
                     }
                 }
             }
         }
         if self.protocol == protocol::TCP {
-            header[TCP_FLAGS] = Some(if is_reply { TCP_SYN | TCP_ACK } else { TCP_SYN });
+            header[TCP_FLAGS_OFFSET] = Some(if is_reply { TCP_SYN | TCP_ACK } else { TCP_SYN });
         }
         header
     }
@@ -271,7 +273,7 @@ pub(super) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-fn put(header: &mut [Option<u8>], offset: usize, bytes: &[u8]) {
+fn write_at(header: &mut [Option<u8>], offset: usize, bytes: &[u8]) {
     for (slot, byte) in header[offset..].iter_mut().zip(bytes) {
         *slot = Some(*byte);
     }
@@ -289,9 +291,9 @@ const STATUS_REPLY: u32 = 1 << 1 | 1 << 3;
 /// `IPS_SEEN_REPLY | IPS_CONFIRMED | IPS_SRC_NAT`.
 const STATUS_MASQUERADED_REPLY: u32 = STATUS_REPLY | 1 << 4;
 /// `RTN_UNICAST` and `RTN_LOCAL`.
-pub(super) const UNICAST: u32 = 1;
-pub(super) const LOCAL: u32 = 2;
+pub(super) const RTN_UNICAST: u32 = 1;
+pub(super) const RTN_LOCAL: u32 = 2;
 /// The offset of the flags byte in a TCP header, followed by the SYN and ACK bits.
-pub(super) const TCP_FLAGS: usize = 13;
+pub(super) const TCP_FLAGS_OFFSET: usize = 13;
 const TCP_SYN: u8 = 0x02;
 const TCP_ACK: u8 = 0x10;

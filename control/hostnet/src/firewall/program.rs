@@ -27,7 +27,7 @@ pub enum ProgramError {
 
 impl ProgramError {
     /// The program's exit code, if it exited.
-    pub(super) fn code(&self) -> Option<i32> {
+    pub(super) fn exit_code(&self) -> Option<i32> {
         if let Self::Failed { status, .. } = self { status.code() } else { None }
     }
 }
@@ -84,14 +84,14 @@ impl Program {
 
     fn output(&self, arguments: &[&str]) -> io::Result<(ExitStatus, String, String)> {
         // Capture output in memfds: unlike a pipe, a file cannot fill up and block the program.
-        let buffer = || memfd_create("heddle-firewall", MemfdFlags::CLOEXEC).map(File::from);
-        let (stdout, stderr) = (buffer()?, buffer()?);
+        let new_memfd = || memfd_create("heddle-firewall", MemfdFlags::CLOEXEC).map(File::from);
+        let (stdout, stderr) = (new_memfd()?, new_memfd()?);
         let variables = ENV_VARS.iter().filter_map(|name| Some((name, env::var_os(name)?)));
         let mut command = Command::new(&self.0);
         command.args(arguments).env_clear().envs(variables).env("PATH", SYSTEM_PATH);
         command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
         let status = wait(command.spawn()?, TIMEOUT)?;
-        Ok((status, contents(stdout)?, contents(stderr)?))
+        Ok((status, read_all(stdout)?, read_all(stderr)?))
     }
 }
 
@@ -110,7 +110,7 @@ fn wait(mut child: Child, timeout: Duration) -> io::Result<ExitStatus> {
     }
 }
 
-fn contents(mut file: File) -> io::Result<String> {
+fn read_all(mut file: File) -> io::Result<String> {
     let mut bytes = Vec::new();
     file.rewind()?;
     io::copy(&mut file, &mut bytes)?;
@@ -137,7 +137,7 @@ mod tests {
     fn long_output_and_failures_are_reported() {
         let output = Program::find("seq").unwrap().run(&["100000"]).unwrap();
         assert_eq!(output.lines().count(), 100_000);
-        assert_eq!(Program::find("false").unwrap().run(&[]).unwrap_err().code(), Some(1));
+        assert_eq!(Program::find("false").unwrap().run(&[]).unwrap_err().exit_code(), Some(1));
         assert!(matches!(Program::find("heddle-absent"), Err(ProgramError::Missing(_))));
     }
 }

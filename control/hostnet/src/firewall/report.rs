@@ -29,8 +29,8 @@ pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<R
         now: ruleset.evaluate(&packet),
         with_allow_rules: auto_ruleset.evaluate(&packet),
     };
-    let probes = devices.iter().flat_map(|(device, subnets)| probes(device, subnets));
-    let forwarding = probes.map(evaluate).collect();
+    let samples = devices.iter().flat_map(|(device, subnets)| sample_packets(device, subnets));
+    let forwarding = samples.map(evaluate).collect();
     let firewalls: BTreeSet<Kind> = ruleset.tables.iter().flat_map(Kind::of).collect();
     Ok(Report { firewalls: firewalls.into_iter().collect(), forwarding, ruleset, auto_ruleset })
 }
@@ -98,7 +98,7 @@ impl Report {
         protocol: u8,
         port: Option<u16>,
     ) -> Outcome {
-        let source = peer.unwrap_or(version.remote());
+        let source = peer.unwrap_or(version.internet_address());
         // Set a real destination address. If it were unknown, rules for other addresses (the kubelet's for 127.0.0.0/8) could match.
         let destination = source_address_for(source);
         self.ruleset.evaluate(&Packet {
@@ -121,7 +121,7 @@ impl Report {
         let gateway = subnet.hosts().find(|host| *host != subnet.network());
         ruleset.evaluate(&Packet {
             version: Version::of(subnet.addr()),
-            source: Some(endpoint(&subnet)),
+            source: Some(endpoint_address(&subnet)),
             destination: gateway,
             source_port: Some(CLIENT_PORT),
             destination_port: Some(UNASSIGNED_PORT),
@@ -134,38 +134,38 @@ impl Report {
 }
 
 /// A representative packet for each subnet and kind of traffic.
-pub(super) fn probes(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Traffic, Packet)> {
+pub(super) fn sample_packets(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Traffic, Packet)> {
     let device = Device::named(device);
     let [uplink_v4, uplink_v6] = [Version::V4, Version::V6]
-        .map(|version| Device::towards(version.remote()).unwrap_or_default());
-    let of_subnet = |subnet: &IpNet| {
+        .map(|version| Device::towards(version.internet_address()).unwrap_or_default());
+    let subnet_samples = |subnet: &IpNet| {
         let version = Version::of(subnet.addr());
         let uplink = version.select(&uplink_v4, &uplink_v6);
         let egress = Packet {
             version,
             input: device.clone(),
             output: Some(uplink.clone()),
-            source: Some(endpoint(subnet)),
-            destination: Some(version.remote()),
+            source: Some(endpoint_address(subnet)),
+            destination: Some(version.internet_address()),
             source_port: Some(CLIENT_PORT),
             destination_port: Some(SERVER_PORT),
             subnet: Some(*subnet),
             ..Packet::from_device("")
         };
         let reply = egress.reply();
-        let published = Packet {
+        let dnat_packet = Packet {
             source_port: Some(CLIENT_PORT),
             destination_port: None,
             connection: Connection::Dnat,
             ..reply.clone()
         };
-        [(Traffic::Egress, egress), (Traffic::Replies, reply), (Traffic::Published, published)]
+        [(Traffic::Egress, egress), (Traffic::Replies, reply), (Traffic::Published, dnat_packet)]
             .map(|(traffic, packet)| (*subnet, traffic, packet))
     };
-    subnets.iter().flat_map(of_subnet).collect()
+    subnets.iter().flat_map(subnet_samples).collect()
 }
 
-fn endpoint(subnet: &IpNet) -> IpAddr {
+fn endpoint_address(subnet: &IpNet) -> IpAddr {
     subnet.hosts().nth(2).unwrap_or(subnet.addr())
 }
 

@@ -163,7 +163,7 @@ impl Table {
         let dispatch_chains = self.chains.iter().filter(|(name, _)| is_dispatch(name));
         let rules = dispatch_chains.flat_map(|(_, chain)| &chain.rules);
         rules.flat_map(|rule| &rule.conditions).any(|condition| {
-            condition.tests(Field::InputName) && condition.holds(&stage) == Some(true)
+            condition.tests(Field::InputName) && condition.is_satisfied(&stage) == Some(true)
         })
     }
 }
@@ -179,7 +179,7 @@ impl Backend {
 }
 
 impl Condition {
-    pub(super) fn within(field: Field, ranges: Vec<RangeInclusive<Vec<u8>>>) -> Self {
+    pub(super) fn in_ranges(field: Field, ranges: Vec<RangeInclusive<Vec<u8>>>) -> Self {
         Self::Test { field, mask: Vec::new(), ranges, negated: false }
     }
 
@@ -205,7 +205,7 @@ impl Condition {
     pub(super) fn ports(offset: usize, ranges: impl IntoIterator<Item = (u16, u16)>) -> Self {
         let bytes = |port: u16| port.to_be_bytes().to_vec();
         let ranges = ranges.into_iter().map(|(first, last)| bytes(first)..=bytes(last));
-        Self::within(Field::Transport(offset, 2), ranges.collect())
+        Self::in_ranges(Field::Transport(offset, 2), ranges.collect())
     }
 
     pub(super) fn tests(&self, expected_field: Field) -> bool {

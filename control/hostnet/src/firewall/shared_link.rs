@@ -19,7 +19,7 @@ use super::ruleset::{Action, Chain, Condition, Rule, Ruleset, Table};
 pub struct SharedLinkRule {
     /// The rule, its chain and its table.
     rule: String,
-    matches: String,
+    match_text: String,
     advice: String,
 }
 
@@ -31,7 +31,7 @@ const MAX_PORTS: usize = 256;
 
 /// The address ranges that only the device `heddle-out` uses: the placeholder DNAT targets and its
 /// default subnets. Each is given by its first address and its prefix length in bytes.
-const LINK_ADDRESSES: [(IpAddr, usize); 4] = [
+const SHARED_LINK_RANGES: [(IpAddr, usize); 4] = [
     (IpAddr::V4(Ipv4Addr::new(240, 0, 0, 0)), 1),
     (IpAddr::V4(Ipv4Addr::new(169, 254, 104, 0)), 3),
     (IpAddr::V6(Ipv6Addr::new(0xfd68, 0x6564, 0x646c, 0x66, 0, 0, 0, 0)), 8),
@@ -62,7 +62,7 @@ pub fn shared_link_rules(
 impl SharedLinkRule {
     /// The rule, and what it matches.
     pub fn description(&self) -> String {
-        format!("{} matches {}", self.rule, self.matches)
+        format!("{} matches {}", self.rule, self.match_text)
     }
 
     /// How to rewrite the rule.
@@ -82,7 +82,7 @@ impl Ruleset {
         let mut rules = Vec::new();
         for table in &self.tables {
             if table.is_firewalld() {
-                rules.extend(link_zone(table, device, prefix));
+                rules.extend(shared_link_zone(table, device, prefix));
                 continue;
             }
             for (name, chain) in &table.chains {
@@ -101,7 +101,7 @@ impl Ruleset {
         let blocker = |port| {
             let packet = Packet {
                 version,
-                input: Device::towards(version.remote()).unwrap_or_default(),
+                input: Device::towards(version.internet_address()).unwrap_or_default(),
                 output: Some(Device::named(device)),
                 protocol,
                 destination_port: Some(port),
@@ -117,7 +117,7 @@ impl Ruleset {
         let rule = blocker(host).filter(|rule| Some(rule) != blocker(target).as_ref())?;
         Some(SharedLinkRule {
             rule: rule.to_string(),
-            matches: format!("the published port {host}, which is now {target} after DNAT"),
+            match_text: format!("the published port {host}, which is now {target} after DNAT"),
             advice: format!("match port {target}, or the original port (`--ctorigdstport {host}`)"),
         })
     }
@@ -151,15 +151,15 @@ fn link_rules_in_chain(
         link_address(condition).map(|address| (format!("addresses from {address} on"), advice))
     };
     let link_rules = rules().filter_map(|rule| {
-        let (matches, advice) = rule.conditions.iter().find_map(describe)?;
+        let (match_text, advice) = rule.conditions.iter().find_map(describe)?;
         let rule = Blocker::at(table, name, Some(rule.number)).to_string();
-        Some(SharedLinkRule { rule, matches, advice })
+        Some(SharedLinkRule { rule, match_text, advice })
     });
     link_rules.collect()
 }
 
 /// Reports a firewalld zone that the administrator has assigned to `device`, unless the per-network devices have a zone too.
-fn link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
+fn shared_link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
     let is_trusted_binding = |rule: &Rule| {
         let mut names = rule.conditions.iter().flat_map(device_names);
         matches!(&rule.action, Action::Jump(to) | Action::Goto(to) if to.ends_with("_trusted"))
@@ -169,7 +169,7 @@ fn link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule
     let is_restricted = table.has_zone(device) && !rules.any(is_trusted_binding);
     (is_restricted && !table.has_zone(&format!("{prefix}0"))).then(|| SharedLinkRule {
         rule: "a zone of firewalld".to_owned(),
-        matches: format!("the device {device}"),
+        match_text: format!("the device {device}"),
         advice: format!("add the interface `{prefix}+` to that zone"),
     })
 }
@@ -188,7 +188,7 @@ fn has_index(condition: &Condition, index: [u8; 4]) -> bool {
         if index != [0; 4] && ranges.iter().any(|range| *range.start() == index))
 }
 
-/// The entry of [`LINK_ADDRESSES`] that a condition matches, if it compares the destination with
+/// The entry of [`SHARED_LINK_RANGES`] that a condition matches, if it compares the destination with
 /// that single range. Bogon filters name 240.0.0.0/4 too, but in a set or as the source.
 fn link_address(condition: &Condition) -> Option<IpAddr> {
     let Condition::Test { field: Field::Network(offset, _), ranges, .. } = condition else {
@@ -199,5 +199,5 @@ fn link_address(condition: &Condition) -> Option<IpAddr> {
         *offset == Version::of(*address).select(16, 24)
             && range.start().starts_with(&octets(*address)[..*length])
     };
-    LINK_ADDRESSES.into_iter().find(is_matched).map(|(address, _)| address)
+    SHARED_LINK_RANGES.into_iter().find(is_matched).map(|(address, _)| address)
 }

@@ -2,7 +2,7 @@
 
 use netdev::netlink::nftables::Hook;
 
-use super::packet::{Connection, Field, LOCAL, Original, Packet};
+use super::packet::{Connection, Field, Original, Packet, RTN_LOCAL};
 
 /// `NF_IP_PRI_CONNTRACK`, `NF_IP_PRI_NAT_DST` and `NF_IP_PRI_NAT_SRC`. The order of chains with
 /// equal priorities is undefined.
@@ -37,17 +37,17 @@ impl Stage {
             packet.output = None;
             let is_translated =
                 routed_packet.output.is_some() && routed_packet.original != Original::Same;
-            let original = match routed_packet.original {
+            let original_dest = match routed_packet.original {
                 Original::Same => routed_packet.destination,
                 Original::Known(address) => Some(address),
                 Original::Probably(address) => address.filter(|_| assume_probable),
             };
             if !is_translated {
-                packet.destination = original;
+                packet.destination = original_dest;
             } else if priority <= DNAT_PRIO {
                 let is_before_dnat = priority < DNAT_PRIO;
-                packet.destination = original.filter(|_| is_before_dnat);
-                destination_type = is_before_dnat.then(|| LOCAL.to_ne_bytes().to_vec());
+                packet.destination = original_dest.filter(|_| is_before_dnat);
+                destination_type = is_before_dnat.then(|| RTN_LOCAL.to_ne_bytes().to_vec());
                 match routed_packet.connection {
                     // A reply's port before NAT is unknown, because masquerading keeps a source port only if that port is free.
                     Connection::Reply if !assume_probable => packet.destination_port = None,

@@ -17,7 +17,7 @@ mod hooks;
 
 const BACKENDS: [&str; 2] = ["nft", "legacy"];
 const SUBNETS: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];
-const ALLOW: [&str; 2] = [
+const ALLOW_RULES: [&str; 2] = [
     "-A FORWARD -i out -m comment --comment \"heddle:out\" -j ACCEPT",
     "-A FORWARD -o out -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment \"heddle:out\" -j ACCEPT",
 ];
@@ -70,7 +70,7 @@ fn blocker(outcome: Outcome) -> Blocker {
 }
 
 /// The outcome for connections from a subnet behind a device to the Internet.
-fn egress(device: &str, subnet: &str) -> Outcome {
+fn egress_outcome(device: &str, subnet: &str) -> Outcome {
     inspect(device, &[subnet.parse().unwrap()]).unwrap().forwarding.swap_remove(0).now
 }
 
@@ -87,7 +87,7 @@ fn forward_rules(program: &str) -> Vec<String> {
 fn reconcile(reconciler: &mut Reconciler, now: &mut Instant) {
     for _ in 0..2 {
         *now += Duration::from_secs(60);
-        reconciler.step(*now);
+        reconciler.poll(*now);
     }
 }
 
@@ -116,17 +116,17 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
             reconciler = reconciler.with_access(access(&SUBNETS, true));
             let foreign_rule = "-A FORWARD -d 10.1.0.0/16 -i out -j DROP";
             for (change, expected) in [
-                ("-F FORWARD", &ALLOW[..]),
-                (ALLOW[1], &ALLOW[..]),
-                (foreign_rule, &[foreign_rule, ALLOW[0], ALLOW[1]]),
+                ("-F FORWARD", &ALLOW_RULES[..]),
+                (ALLOW_RULES[1], &ALLOW_RULES[..]),
+                (foreign_rule, &[foreign_rule, ALLOW_RULES[0], ALLOW_RULES[1]]),
                 ("-P FORWARD ACCEPT", &[foreign_rule]),
-                ("-P FORWARD DROP", &[foreign_rule, ALLOW[0], ALLOW[1]]),
+                ("-P FORWARD DROP", &[foreign_rule, ALLOW_RULES[0], ALLOW_RULES[1]]),
             ] {
                 sh(&format!("{v4} -w {change}"));
                 reconcile(&mut reconciler, now);
                 assert_eq!(forward_rules(v4), expected, "{backend}: {change}");
             }
-            assert_eq!(forward_rules(v6), ALLOW);
+            assert_eq!(forward_rules(v6), ALLOW_RULES);
             // A new process with `firewall = "own"`.
             reconcile(&mut Reconciler::new(access(&SUBNETS, false), Some(state)), now);
             assert_eq!([v4, v6].map(|program| forward_rules(program)), [&[foreign_rule][..], &[]]);
@@ -148,7 +148,7 @@ fn allow_rules_of_two_instances_converge() {
         });
         assert_eq!((first, forward_rules("iptables-nft").len()), (second, 4));
         Watcher::new(state).clear("other");
-        assert_eq!(forward_rules("iptables-nft"), ALLOW);
+        assert_eq!(forward_rules("iptables-nft"), ALLOW_RULES);
     });
 }
 
@@ -246,9 +246,9 @@ fn no_suggested_fix_overrides_an_administrators_drop_rule() {
     for firewall in [nft_script, iptables] {
         on_host(|_| {
             sh(firewall);
-            sh(&blocker(egress("out", SUBNETS[0])).fix);
-            assert_eq!(egress("out", SUBNETS[0]), Outcome::Passes);
-            assert_eq!(blocker(egress("out", "10.0.8.0/24")).command(), None);
+            sh(&blocker(egress_outcome("out", SUBNETS[0])).fix);
+            assert_eq!(egress_outcome("out", SUBNETS[0]), Outcome::Passes);
+            assert_eq!(blocker(egress_outcome("out", "10.0.8.0/24")).command(), None);
         });
     }
 }
@@ -321,7 +321,7 @@ fn dropping_the_watcher_keeps_rules_and_closing_removes_them() {
         watcher.follow(Some(access(&SUBNETS, true)));
         drop(watcher);
         let deadline = Instant::now() + Duration::from_secs(30);
-        while forward_rules("iptables-nft") != ALLOW {
+        while forward_rules("iptables-nft") != ALLOW_RULES {
             assert!(Instant::now() < deadline, "the rules are not added");
         }
         let mut watcher = Watcher::new(state);
@@ -354,7 +354,7 @@ fn suggested_commands_quote_names_and_allow_no_other_device() {
     let nft_script = "nft 'add table ip own
         add chain ip own through { type filter hook forward priority 0; policy drop; }'";
     let iptables = "iptables-nft -P FORWARD DROP";
-    let egress = |name| egress(name, SUBNETS[0]);
+    let egress = |name| egress_outcome(name, SUBNETS[0]);
     for firewall in [nft_script, iptables] {
         on_host(|_| {
             sh(firewall);

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 
 use super::access::Access;
 use super::blocker::Outcome;
-use super::report::{Traffic, probes};
+use super::report::{Traffic, sample_packets};
 use super::ruleset::Ruleset;
 use crate::Networks;
 
@@ -68,22 +68,22 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
         |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
     devices
         .push((&access.device, access.subnets.iter().copied().filter(is_used).collect::<Vec<_>>()));
-    let mut rules = BTreeMap::<String, BlockedTraffic>::new();
+    let mut blocked_by_rule = BTreeMap::<String, BlockedTraffic>::new();
     for (device, subnets) in devices {
         let auto_rules = (!access.adds_rules).then(|| ruleset.with_allow_rules(device));
-        let probes = probes(device, &subnets).into_iter();
-        for (_, traffic, packet) in probes.filter(|(_, kind, _)| access.traffic.contains(kind)) {
+        let samples = sample_packets(device, &subnets).into_iter();
+        for (_, traffic, packet) in samples.filter(|(_, kind, _)| access.traffic.contains(kind)) {
             let Outcome::Blocked(blocker) = ruleset.evaluate(&packet) else { continue };
-            let blocked = rules.entry(blocker.to_string()).or_default();
-            blocked.devices.insert(device.clone());
-            blocked.traffic.insert(traffic);
-            blocked.fixes.extend(blocker.command().map(|command| format!("`{command}`")));
+            let blocked_traffic = blocked_by_rule.entry(blocker.to_string()).or_default();
+            blocked_traffic.devices.insert(device.clone());
+            blocked_traffic.traffic.insert(traffic);
+            blocked_traffic.fixes.extend(blocker.command().map(|command| format!("`{command}`")));
             let with_allow_rules = auto_rules.as_ref().map(|rules| rules.evaluate(&packet));
-            blocked.needs_allow_rules |= with_allow_rules == Some(Outcome::Passes);
+            blocked_traffic.needs_allow_rules |= with_allow_rules == Some(Outcome::Passes);
         }
     }
     let mut messages: BTreeMap<_, _> =
-        rules.into_iter().map(|(rule, blocked)| (rule, blocked.message())).collect();
+        blocked_by_rule.into_iter().map(|(rule, blocked)| (rule, blocked.message())).collect();
     if networks.on_link().next().is_some() {
         let link_rules = ruleset.shared_link_rules(&access.device, &networks.prefix).into_iter();
         let message = |advice: &str| {

@@ -24,8 +24,8 @@ use crate::Networks;
 #[derive(Debug, Default)]
 pub struct Watcher {
     /// The directory for marker files. Without one, a firewalld binding is never removed.
-    state: Option<PathBuf>,
-    desired: Option<Request>,
+    state_dir: Option<PathBuf>,
+    desired_access: Option<Request>,
     thread: Option<(Sender<Option<Request>>, JoinHandle<()>)>,
     docker_bridges: DockerBridges,
 }
@@ -38,7 +38,7 @@ type DockerBridges = Arc<Mutex<Option<Vec<String>>>>;
 impl Watcher {
     /// A watcher that keeps its marker files in the directory `state`.
     pub fn new(state: &Path) -> Self {
-        Self { state: Some(state.to_owned()), ..Self::default() }
+        Self { state_dir: Some(state.to_owned()), ..Self::default() }
     }
 
     /// Sets the traffic to allow; `None` removes the rules. It does not block.
@@ -58,18 +58,18 @@ impl Watcher {
     }
 
     fn set_desired(&mut self, desired: Option<Request>) {
-        if desired == self.desired {
+        if desired == self.desired_access {
             return;
         }
         let name_error = |desired: &Option<Request>| {
             unusable_name(&desired.as_ref().filter(|(access, _)| access.adds_rules)?.0.device)
         };
-        let (old_error, error) = (name_error(&self.desired), name_error(&desired));
+        let (old_error, error) = (name_error(&self.desired_access), name_error(&desired));
         if let Some(cause) = error.filter(|error| Some(error) != old_error.as_ref()) {
             tracing::warn!("firewall: {cause}; change outside.device");
         }
         if self.thread.is_none() {
-            let ((sender, changes), state) = (channel(), self.state.clone());
+            let ((sender, changes), state) = (channel(), self.state_dir.clone());
             let builder = thread::Builder::new().name("firewall".to_owned());
             let docker_bridges = Arc::clone(&self.docker_bridges);
             match builder.spawn(move || run(&changes, state.as_deref(), &docker_bridges)) {
@@ -80,7 +80,7 @@ impl Watcher {
         if let Some((sender, _)) = &self.thread {
             _ = sender.send(desired.clone());
         }
-        self.desired = desired;
+        self.desired_access = desired;
     }
 
     /// Removes the rules, and waits until that is done.
@@ -94,26 +94,26 @@ impl Watcher {
 
     /// Ends the thread, and leaves the rules as they are.
     pub fn suspend(&mut self) {
-        (self.desired, self.thread) = (None, None);
+        (self.desired_access, self.thread) = (None, None);
     }
 
     /// Removes the rules that an earlier process has left for a device, on the calling thread.
     pub fn clear(&self, device: &str) {
-        clear(device, self.state.as_deref());
+        remove_rules(device, self.state_dir.as_deref());
     }
 }
 
-fn clear(device: &str, state: Option<&Path>) {
-    Reconciler::new(Access::none(device.to_owned()), state).step(Instant::now());
+fn remove_rules(device: &str, state: Option<&Path>) {
+    Reconciler::new(Access::none(device.to_owned()), state).poll(Instant::now());
 }
 
 fn run(changes: &Receiver<Option<Request>>, state: Option<&Path>, docker_bridges: &DockerBridges) {
     base::privileges::confine_to_firewall();
-    let mut current: Option<Reconciler> = None;
+    let mut active_reconciler: Option<Reconciler> = None;
     loop {
-        let change = match &mut current {
+        let change = match &mut active_reconciler {
             Some(reconciler) => {
-                reconciler.step(Instant::now());
+                reconciler.poll(Instant::now());
                 if let Ok(mut docker_bridges) = docker_bridges.lock() {
                     *docker_bridges = reconciler.docker_bridges.take().or(docker_bridges.take());
                 }
@@ -125,7 +125,7 @@ fn run(changes: &Receiver<Option<Request>>, state: Option<&Path>, docker_bridges
             return;
         }
         for desired in change.into_iter().chain(changes.try_iter()) {
-            current = replace_reconciler(current, desired, state);
+            active_reconciler = replace_reconciler(active_reconciler, desired, state);
         }
     }
 }
@@ -141,7 +141,7 @@ fn replace_reconciler(
             Some(Reconciler { networks, ..old.with_access(new) })
         }
         (old, new) => {
-            old.inspect(|old| clear(&old.access.device, state));
+            old.inspect(|old| remove_rules(&old.access.device, state));
             new.map(|(access, networks)| Reconciler { networks, ..Reconciler::new(access, state) })
         }
     }
@@ -154,7 +154,7 @@ pub(super) struct Reconciler {
     networks: Networks,
     /// The names of Docker's bridges, refreshed whenever the rules change.
     docker_bridges: Option<Vec<String>>,
-    state: Option<PathBuf>,
+    state_dir: Option<PathBuf>,
     ruleset: Ruleset,
     nftables: Option<Nftables>,
     /// The nftables generation of `ruleset`.
@@ -167,20 +167,20 @@ pub(super) struct Reconciler {
     retry: Option<(Instant, u32)>,
     warnings: Warnings,
     /// The failures that have been logged since the last change.
-    failures: Vec<String>,
+    logged_errors: Vec<String>,
 }
 
 impl Reconciler {
     pub(super) fn new(access: Access, state: Option<&Path>) -> Self {
-        Self { state: state.map(Path::to_owned), ..Self::default() }.with_access(access)
+        Self { state_dir: state.map(Path::to_owned), ..Self::default() }.with_access(access)
     }
 
     pub(super) fn with_access(self, access: Access) -> Self {
         Self { access, has_changed: true, ..self }
     }
 
-    pub(super) fn step(&mut self, now: Instant) {
-        self.read(now);
+    pub(super) fn poll(&mut self, now: Instant) {
+        self.read_rules(now);
         let has_changed = std::mem::take(&mut self.has_changed);
         let attempts = match self.retry {
             _ if has_changed => Some(0),
@@ -189,11 +189,11 @@ impl Reconciler {
         };
         if let Some(attempts) = attempts {
             self.retry = None;
-            if self.edit() {
-                self.retry = (attempts < RETRIES)
+            if self.edit_rules() {
+                self.retry = (attempts < MAX_EDIT_RETRIES)
                     .then(|| (now + POLL_INTERVAL * (1 << attempts), attempts + 1));
                 self.next_read = [None; 2];
-                self.read(now);
+                self.read_rules(now);
                 // If the edits have changed the rules, the next step evaluates them.
                 if self.has_changed {
                     return;
@@ -206,9 +206,9 @@ impl Reconciler {
     }
 
     /// Edits heddle's allow rules to match `access`. Returns whether any edit was attempted.
-    fn edit(&mut self) -> bool {
+    fn edit_rules(&mut self) -> bool {
         let (device, desired_rules) =
-            (&self.access.device, |version| self.access.rules(&self.networks, version));
+            (&self.access.device, |version| self.access.allow_rules(&self.networks, version));
         let edit = |table| Ok(iptables::reconcile(table, device, desired_rules)?);
         let mut results: Vec<_> = self.ruleset.tables.iter().map(edit).collect();
         let rules = [Version::V4, Version::V6].into_iter().flat_map(desired_rules);
@@ -216,8 +216,8 @@ impl Reconciler {
             Allow::From(device) => Some(device),
             _ => None,
         });
-        let state = self.state.as_deref();
-        results.push(firewalld::reconcile(&self.ruleset, device, &zones.collect(), state));
+        let state_dir = self.state_dir.as_deref();
+        results.push(firewalld::reconcile(&self.ruleset, device, &zones.collect(), state_dir));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
         for error in results.into_iter().filter_map(Result::err) {
             self.log_failure("cannot update the allow rules", &error);
@@ -225,7 +225,7 @@ impl Reconciler {
         was_attempted
     }
 
-    fn read(&mut self, now: Instant) {
+    fn read_rules(&mut self, now: Instant) {
         for (index, interval) in [Duration::ZERO, LEGACY_POLL_INTERVAL].into_iter().enumerate() {
             if self.next_read[index].is_some_and(|due| now < due) {
                 continue;
@@ -237,7 +237,7 @@ impl Reconciler {
                 self.changed_nft_tables()
             };
             match tables {
-                Ok(Some(tables)) => self.replace(is_legacy, tables),
+                Ok(Some(tables)) => self.replace_tables(is_legacy, tables),
                 Ok(None) => {}
                 Err(error) => self.log_failure("cannot read the host's rules", &error),
             }
@@ -258,7 +258,7 @@ impl Reconciler {
     }
 
     /// Replaces the cached legacy iptables tables, or else the nftables ones. nftables tables come first in the ruleset.
-    fn replace(&mut self, is_legacy: bool, tables: Vec<Table>) {
+    fn replace_tables(&mut self, is_legacy: bool, tables: Vec<Table>) {
         let current_tables = &mut self.ruleset.tables;
         let split = current_tables.partition_point(|table| table.iptables != Some(Backend::Legacy));
         let range = if is_legacy { split..current_tables.len() } else { 0..split };
@@ -266,15 +266,15 @@ impl Reconciler {
             current_tables.splice(range, tables);
             self.has_changed = true;
             self.docker_bridges = Some(self.ruleset.docker_bridges());
-            self.failures.clear();
+            self.logged_errors.clear();
         }
     }
 
     fn log_failure(&mut self, action: &str, error: &Error) {
         let message = format!("firewall: {action}: {error}");
-        if !self.failures.contains(&message) {
+        if !self.logged_errors.contains(&message) {
             tracing::warn!("{message}");
-            self.failures.push(message);
+            self.logged_errors.push(message);
         }
     }
 }
@@ -283,4 +283,4 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// A rule edit that had no effect is retried this many times, after 1, 2, 4 … seconds, and then only when the rules change.
-const RETRIES: u32 = 7;
+const MAX_EDIT_RETRIES: u32 = 7;

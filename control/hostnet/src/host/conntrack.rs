@@ -43,7 +43,7 @@ impl Dumper {
     ) -> DumpResult {
         let empty_setup = Setup::default();
         let setup = setup.unwrap_or(&empty_setup);
-        let mut filter = stale::Filter::new(changes, setup, networks, stale::local_addresses());
+        let mut filter = stale::Filter::new(changes, setup, networks, stale::local_address_test());
         self.retain(|entry| !(is_selected(entry) && filter.is_stale(entry)))
     }
 }
@@ -64,7 +64,7 @@ impl Host {
         if self.conntrack.pass.as_ref().is_some_and(|(_, released)| released.contains(&address)) {
             self.finish_background_pass();
         }
-        self.stale.is_reused |= self.stale.released.contains(&address);
+        self.stale.has_reused_ip |= self.stale.released.contains(&address);
     }
 
     /// Deletes the conntrack entries of addresses and subnets that are being reassigned. Call it before the new tables
@@ -86,8 +86,8 @@ impl Host {
 
     /// The ports among `ports` that conntrack entries use as the source port of a connection from this host.
     pub fn ports_in_use(&mut self, ports: &[(u8, RangeInclusive<u16>)]) -> BTreeSet<(u8, u16)> {
-        let (mut used_ports, mut is_local) = (BTreeSet::new(), stale::local_addresses());
-        let mut collect = |entry: &Entry| {
+        let (mut used_ports, mut is_local) = (BTreeSet::new(), stale::local_address_test());
+        let mut collect_port = |entry: &Entry| {
             let socket = entry.reply[1];
             let is_in_range = |(protocol, ports): &(u8, RangeInclusive<u16>)| {
                 *protocol == entry.protocol && ports.contains(&socket.port())
@@ -98,7 +98,7 @@ impl Host {
             true
         };
         self.finish_background_pass();
-        let result = self.conntrack.retain(&mut collect);
+        let result = self.conntrack.retain(&mut collect_port);
         self.report("list conntrack entries", result);
         used_ports
     }
@@ -145,8 +145,8 @@ impl Host {
 
     pub(super) fn delete_stale(&mut self, is_selected: impl Fn(&Entry) -> bool) {
         self.finish_background_pass();
-        let applied = (self.setup.as_ref(), &self.networks);
-        let result = self.conntrack.delete_stale(&self.stale, applied, is_selected);
+        let applied_state = (self.setup.as_ref(), &self.networks);
+        let result = self.conntrack.delete_stale(&self.stale, applied_state, is_selected);
         self.report(DELETION_STEP, result);
     }
 

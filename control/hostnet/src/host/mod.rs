@@ -37,12 +37,12 @@ const IP_VERSIONS: [bool; 2] = [true, false];
 #[derive(Debug, Default)]
 pub struct Host {
     /// The state directory, which holds `host.json`. With `None`, the state is kept only in memory.
-    directory: Option<PathBuf>,
+    state_dir: Option<PathBuf>,
     record: Record,
-    choice: Choice,
+    route_choice: Choice,
     migration: PendingMigration,
     /// The names of the networks' own devices. Routes through them do not count as conflicts.
-    bridges: BTreeSet<String>,
+    own_devices: BTreeSet<String>,
     /// The applied setup; `None` while heddle does not own the shared link's device.
     setup: Option<Setup>,
     networks: Networks,
@@ -50,11 +50,11 @@ pub struct Host {
     /// The bridges that Docker has rules for.
     docker_bridges: Vec<String>,
     /// The ifindex of the shared link, heddle's TAP to the host's kernel.
-    index: Option<u32>,
+    link_ifindex: Option<u32>,
     /// The tables as they were installed, by name.
     tables: BTreeMap<String, Rules>,
     /// The nftables generation at the last check of the tables.
-    generation: Option<u32>,
+    nft_generation: Option<u32>,
     nftables: Option<Nftables>,
     monitor: Option<Monitor>,
     stale: stale::Changes,
@@ -74,7 +74,7 @@ impl Host {
         let mut devices = Devices::default();
         devices.own_subnets.extend(record.routed.keys());
         Self {
-            directory: Some(directory.into()),
+            state_dir: Some(directory.into()),
             record,
             migration,
             devices,
@@ -85,7 +85,7 @@ impl Host {
 
     /// The subnets with a route, and why the others have none.
     pub fn choice(&self) -> &Choice {
-        &self.choice
+        &self.route_choice
     }
 
     /// The setup that is applied, if there is one.
@@ -100,7 +100,7 @@ impl Host {
 
     /// Sets the names of the networks' devices, for the next [`Host::choose_routes`].
     pub fn set_bridges(&mut self, bridges: Vec<String>) {
-        self.bridges = bridges.into_iter().collect();
+        self.own_devices = bridges.into_iter().collect();
     }
 
     /// The networks created by an earlier release that still reach the host through the shared link, not a device of their own.
@@ -126,11 +126,11 @@ impl Host {
     ) -> bool {
         let networks = self.shared_networks().clone();
         let needs_reload = self.record.shared.is_some() || self.migration.needs_reload(outside);
-        let must_stay =
+        let keeps_link =
             migration::keeps_shared_link(&networks, outside, ports, needs_reload && !is_requested);
-        let have_moved = !must_stay && !networks.is_empty();
-        self.set_shared(if must_stay { networks } else { BTreeSet::new() });
-        have_moved
+        let has_migrated = !keeps_link && !networks.is_empty();
+        self.set_shared(if keeps_link { networks } else { BTreeSet::new() });
+        has_migrated
     }
 
     /// Records a network's removal, so that a new network with its name gets a device of its own.
@@ -144,7 +144,7 @@ impl Host {
     fn set_shared(&mut self, networks: BTreeSet<String>) {
         if self.record.shared.as_ref() != Some(&networks) {
             self.record.shared = Some(networks);
-            self.report("write host.json", self.save());
+            self.report("write host.json", self.save_state());
         }
     }
 
@@ -165,17 +165,17 @@ impl Host {
     ) -> bool {
         // Open the netlink monitor before listing routes, so that no later change is missed.
         self.monitor = self.monitor.take().or_else(|| Monitor::open().ok());
-        let is_own = |name: &str| name == device || self.bridges.contains(name);
+        let is_own_device = |name: &str| name == device || self.own_devices.contains(name);
         let foreign_routes = if candidates.is_empty() {
             Ok(Vec::new())
         } else {
-            routes::conflicting(is_own, Some(candidates))
+            routes::foreign_prefixes(is_own_device, Some(candidates))
         };
         let foreign_routes =
             self.report("list the host's routes", foreign_routes).unwrap_or_default();
         let choice = routes::choose(candidates, &self.record.routed, &foreign_routes, peers);
         for (subnet, conflict) in &choice.conflicts {
-            if self.choice.conflicts.get(subnet) != Some(conflict) {
+            if self.route_choice.conflicts.get(subnet) != Some(conflict) {
                 let Candidate { network, prefix } = subnet;
                 tracing::warn!(
                     network,
@@ -183,10 +183,10 @@ impl Host {
                 );
             }
         }
-        self.set_choice(choice)
+        self.set_route_choice(choice)
     }
 
-    fn set_choice(&mut self, choice: Choice) -> bool {
+    fn set_route_choice(&mut self, choice: Choice) -> bool {
         if self.record.routed != choice.routed {
             self.devices.own_subnets.extend(choice.routed.keys());
             let old_routes = std::mem::replace(&mut self.record.routed, choice.routed.clone());
@@ -194,19 +194,19 @@ impl Host {
                 .into_iter()
                 .filter(|(prefix, network)| choice.routed.get(prefix) != Some(network));
             self.stale.subnets.extend(removed_routes.map(|(prefix, _)| prefix));
-            self.report("write host.json", self.save());
+            self.report("write host.json", self.save_state());
         }
-        std::mem::replace(&mut self.choice, choice).routed != self.choice.routed
+        std::mem::replace(&mut self.route_choice, choice).routed != self.route_choice.routed
     }
 
     /// Applies a setup that has no per-network devices. heddle must own the setup's device.
     pub fn apply(&mut self, setup: Setup) {
         let networks = Networks::of(&setup);
-        self.apply_with(setup, networks);
+        self.apply_networks(setup, networks);
     }
 
     /// Applies a setup and its networks.
-    pub fn apply_with(&mut self, setup: Setup, networks: Networks) {
+    pub fn apply_networks(&mut self, setup: Setup, networks: Networks) {
         if self.setup.as_ref() == Some(&setup) && self.networks == networks {
             return;
         }
@@ -217,12 +217,12 @@ impl Host {
                 && self.networks.devices == networks.devices
         });
         let mut old_forwards = self.networks.forwards.iter();
-        let only_withdraws = is_same_link
+        let only_unpublishes = is_same_link
             && self.setup.as_ref().is_some_and(|old| {
                 (&old.redirected, &old.exempt) == (&setup.redirected, &setup.exempt)
             })
             && networks.forwards.iter().all(|new| old_forwards.any(|old| old == new));
-        if !only_withdraws {
+        if !only_unpublishes {
             self.finish_background_pass();
         }
         if self.setup.as_ref().is_some_and(|old| old.firewall != setup.firewall) {
@@ -244,7 +244,7 @@ impl Host {
         };
         networks.forwards.retain(|old| kept.iter().any(|new| new.publication == old.publication));
         setup.publications = networks.forwards.iter().map(|old| old.publication.clone()).collect();
-        self.apply_with(setup, networks);
+        self.apply_networks(setup, networks);
     }
 
     /// Installs the rules for `networks`, and deletes the conntrack entries of published ports that were removed or
@@ -256,12 +256,12 @@ impl Host {
         };
         let new_forwards: BTreeMap<_, _> =
             self.networks.forwards.iter().map(|port| (key(port), port)).collect();
-        self.stale.withdrawn.extend(
+        self.stale.old_forwards.extend(
             old_forwards.into_iter().filter(|old| new_forwards.get(&key(old)) != Some(&old)),
         );
         self.configure_kernel();
-        self.stale.rules |= !self.stale.withdrawn.is_empty();
-        if self.stale.withdrawn.iter().any(|old| old.publication.protocol != TCP) {
+        self.stale.rules |= !self.stale.old_forwards.is_empty();
+        if self.stale.old_forwards.iter().any(|old| old.publication.protocol != TCP) {
             // Delete non-TCP entries now; the next conntrack pass catches those of packets that were in flight. TCP entries stay until that
             // pass, because the resets sent to their clients still need them.
             self.delete_stale(|entry| entry.protocol != TCP);
@@ -290,7 +290,7 @@ impl Host {
     /// Like [`Host::release`], and waits until the allow rules in other firewalls are removed.
     pub fn close(&mut self) {
         self.release();
-        self.set_choice(Choice::default());
+        self.set_route_choice(Choice::default());
         self.end_handover();
         self.finish_background_pass();
         self.firewalls.close();
@@ -318,7 +318,7 @@ impl Host {
         if self.next_pass.is_some_and(|next| now < next) {
             return false;
         }
-        let (link_changed, routes_changed) = self.events();
+        let (link_changed, routes_changed) = self.poll_events();
         let is_due = self.next_check.is_none_or(|next| now >= next);
         if is_due {
             self.next_check = Some(now + CHECK_INTERVAL);
@@ -330,7 +330,7 @@ impl Host {
             docker_bridges.map(|bridges| self.docker_bridges = bridges).is_some()
                 && self.record.guarded.is_some();
         if is_guard_outdated
-            || self.setup.is_some() && is_due && (!self.is_intact() || should_retry)
+            || self.setup.is_some() && is_due && (!self.verify_kernel() || should_retry)
         {
             self.configure_kernel();
         }
@@ -343,7 +343,7 @@ impl Host {
     }
 
     /// Reads the netlink events. Returns whether one of heddle's devices has changed, and whether relevant routes may have.
-    fn events(&mut self) -> (bool, bool) {
+    fn poll_events(&mut self) -> (bool, bool) {
         let changes = match self.monitor.as_mut().map(Monitor::take) {
             Some(RouteEvents::Of(changes)) => changes,
             None => return (false, false),
@@ -352,21 +352,21 @@ impl Host {
                 return (true, true);
             }
         };
-        let Choice { routed, conflicts } = &self.choice;
+        let Choice { routed, conflicts } = &self.route_choice;
         let subnets = || routed.keys().chain(conflicts.keys().map(|subnet| &subnet.prefix));
         let is_relevant = |route: IpNet| {
-            subnets().any(|subnet| routes::overlap(*subnet, route))
+            subnets().any(|subnet| routes::overlaps(*subnet, route))
                 || self.stale.targets.contains(&route.addr())
         };
         let mut routes =
             changes.routes.iter().filter_map(|&(ip, length)| IpNet::new(ip, length).ok());
         // The kernel deletes IPv4 routes with their device's carrier or address, without an event of their own.
-        let mut conflicts = self.choice.conflicts.values();
+        let mut conflicts = self.route_choice.conflicts.values();
         let has_route_conflict = conflicts.any(|cause| matches!(cause, Conflict::Route(_)));
         let may_be_resolved = !changes.links.is_empty() && has_route_conflict;
-        let routes = changes.any_route || may_be_resolved || routes.any(is_relevant);
-        let link_changed = self.index.is_some_and(|index| changes.links.contains(&index));
-        (self.devices.handle_link_events(&changes.links) || link_changed, routes)
+        let routes_changed = changes.any_route || may_be_resolved || routes.any(is_relevant);
+        let link_changed = self.link_ifindex.is_some_and(|index| changes.links.contains(&index));
+        (self.devices.handle_link_events(&changes.links) || link_changed, routes_changed)
     }
 
     /// Configures the per-network devices and then the shared link, so that an address that moves between them is never missing.
@@ -379,18 +379,18 @@ impl Host {
             let mut netlink = Netlink::open()?;
             *index = link::restore(&mut netlink, setup)?;
             let Some(index) = *index else { return Ok(()) };
-            let loopback = forwarding::enable_route_localnet(&setup.device);
+            let localnet_result = forwarding::enable_route_localnet(&setup.device);
             let [v4, v6] =
                 IP_VERSIONS.map(|is_v4| link::configure(&mut netlink, index, setup, is_v4));
             v4.and(v6)?;
-            Ok(loopback?)
+            Ok(localnet_result?)
         };
-        let result = configure(&mut self.index);
+        let result = configure(&mut self.link_ifindex);
         self.report("configure the host's addresses and routes", result);
     }
 
-    fn save(&self) -> std::io::Result<()> {
-        self.directory.as_ref().map_or(Ok(()), |directory| self.record.save(directory))
+    fn save_state(&self) -> std::io::Result<()> {
+        self.state_dir.as_ref().map_or(Ok(()), |directory| self.record.save(directory))
     }
 
     /// Logs a step's error, unless it is the same as last time.

@@ -9,13 +9,13 @@ use crate::ruleset::{self, Rules};
 
 impl Host {
     /// Whether the tables are complete and forwarding is on. Marks damaged tables for replacement.
-    pub(super) fn is_intact(&mut self) -> bool {
+    pub(super) fn verify_kernel(&mut self) -> bool {
         let mut is_intact = IP_VERSIONS
             .into_iter()
             .all(|is_v4| !self.needs_forwarding(is_v4) || !forwarding::is_disabled(is_v4));
         let Some(nftables) = &mut self.nftables else { return is_intact };
         let generation = nftables.generation().ok();
-        if std::mem::replace(&mut self.generation, generation) == generation {
+        if std::mem::replace(&mut self.nft_generation, generation) == generation {
             return is_intact;
         }
         for (name, Rules { table, .. }) in &mut self.tables {
@@ -39,9 +39,9 @@ impl Host {
         let old_record = self.record.clone();
         if self.tables.is_empty() {
             // Account for the tables that an earlier process may have installed.
-            let guard = old_record.guarded.as_ref().map(|device| format!("{device}-guard"));
+            let guard_name = old_record.guarded.as_ref().map(|device| format!("{device}-guard"));
             let names =
-                guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
+                guard_name.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
             // The first release did not sanitise table names for nft, so look for both spellings.
             let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
             self.tables.extend(names.map(|name| (name, Rules::default())));
@@ -50,9 +50,9 @@ impl Host {
             IP_VERSIONS.map(|is_v4| self.needs_forwarding(is_v4) && forwarding::is_disabled(is_v4));
         for (is_v4, must_enable) in IP_VERSIONS.into_iter().zip(must_enable) {
             if must_enable {
-                self.record.previous.extend(forwarding::previous(is_v4)?);
+                self.record.previous.extend(forwarding::save_sysctls(is_v4)?);
             } else if self.has_enabled_forwarding(is_v4) && !self.needs_forwarding(is_v4) {
-                self.disable(is_v4)?;
+                self.disable_forwarding(is_v4)?;
             }
         }
         let versions: Vec<_> =
@@ -64,19 +64,19 @@ impl Host {
         };
         self.record.guarded = device.filter(|_| !versions.is_empty());
         if self.record != old_record {
-            self.save().inspect_err(|_| self.record = old_record.clone())?;
+            self.save_state().inspect_err(|_| self.record = old_record.clone())?;
         }
         let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
         let nat = setup.map(|setup| ruleset::nat(setup, &self.networks));
-        let guard = |device: &String| {
-            ruleset::guard(device, &versions, &self.networks, &self.docker_bridges)
+        let guard_table = |device: &String| {
+            ruleset::guard_table(device, &versions, &self.networks, &self.docker_bridges)
         };
-        let guard = self.record.guarded.as_ref().map(guard);
-        let mut tables: Vec<_> = guard.into_iter().chain(nat).collect();
+        let guard_table = self.record.guarded.as_ref().map(guard_table);
+        let mut tables: Vec<_> = guard_table.into_iter().chain(nat).collect();
         if let Some((setup, first)) = setup.zip(tables.first_mut()) {
             first.add_network_filter(setup, &self.networks);
         }
-        self.install(tables)?;
+        self.install_tables(tables)?;
         for (is_v4, _) in
             IP_VERSIONS.into_iter().zip(must_enable).filter(|(_, must_enable)| *must_enable)
         {
@@ -96,7 +96,7 @@ impl Host {
         self.record.previous.contains_key(forwarding::sysctl_path(is_v4))
     }
 
-    fn disable(&mut self, is_v4: bool) -> Result<(), Error> {
+    fn disable_forwarding(&mut self, is_v4: bool) -> Result<(), Error> {
         let own_names: Vec<_> = self.tables.keys().cloned().collect();
         match forwarding::foreign_nat_table(self.nftables()?, &own_names, is_v4) {
             Some(table) if !forwarding::is_disabled(is_v4) => {
@@ -113,7 +113,7 @@ impl Host {
     }
 
     /// Installs `tables`, and removes heddle's other tables.
-    fn install(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
+    fn install_tables(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
         let is_desired = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
         let obsolete_tables: Vec<_> =
             self.tables.keys().filter(|name| !is_desired(name)).cloned().collect();

@@ -19,7 +19,7 @@ pub(crate) fn guard_name(device: &str) -> String {
 ///
 /// SNAT is known only after routing, so it is checked in a NAT chain, which costs nothing after a connection's first packet. Invalid
 /// packets and retransmissions skip NAT chains, so the forward chain drops those that have no SNAT.
-pub(crate) fn guard(
+pub(crate) fn guard_table(
     device: &str,
     versions: &[bool],
     networks: &Networks,
@@ -42,14 +42,15 @@ pub(crate) fn guard(
         let by_device = by_device.map(|(key, set)| Rule::new([], Action::Accept).if_in(key, set));
         conditions.into_iter().map(accept).chain(by_device)
     };
-    let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
-    let drop =
-        |is_v4, condition| Rule::new([version(is_v4), condition, Match::ToUnicast], Action::Drop);
+    let version_match = |is_v4: &bool| Match::IsIpv4(*is_v4);
+    let drop_rule = |is_v4, condition| {
+        Rule::new([version_match(is_v4), condition, Match::ToUnicast], Action::Drop)
+    };
     let drops_without_snat = versions.iter().flat_map(|is_v4| {
-        let retransmitted = drop(is_v4, Match::Status(status::CONFIRMED));
+        let drop_confirmed = drop_rule(is_v4, Match::Status(status::CONFIRMED));
         [
-            drop(is_v4, Match::State(state::INVALID)),
-            retransmitted.unless(Match::Status(status::SNAT)),
+            drop_rule(is_v4, Match::State(state::INVALID)),
+            drop_confirmed.unless(Match::Status(status::SNAT)),
         ]
     });
     let forward = accept_rules(vec![ESTABLISHED, Match::Status(status::DNAT)])
@@ -57,12 +58,12 @@ pub(crate) fn guard(
         .chain([accept(Match::InputKind("bridge")).if_same_device("bridged")])
         .chain(drops_without_snat)
         .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
-        .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
+        .chain(versions.iter().map(|is_v4| Rule::new([version_match(is_v4)], Action::Drop)));
     // Exempt local sources: some of the host's own packets, such as those of tunnels, have an input device in this hook.
     let exemptions = vec![ESTABLISHED, Match::Status(status::DNAT), Match::FromLocal];
-    let drop_rules = VIRTUAL_KINDS
-        .into_iter()
-        .flat_map(|kind| versions.iter().map(move |is_v4| drop(is_v4, Match::InputKind(kind))));
+    let drop_rules = VIRTUAL_KINDS.into_iter().flat_map(|kind| {
+        versions.iter().map(move |is_v4| drop_rule(is_v4, Match::InputKind(kind)))
+    });
     let postrouting = accept_rules(exemptions).chain(drop_rules);
     let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let chains = vec![

@@ -16,7 +16,7 @@ use netdev::netlink::nftables::{
 };
 
 use crate::{Forward, NetworkDevice, Networks, Setup};
-pub(crate) use guard::{guard, guard_name};
+pub(crate) use guard::{guard_name, guard_table};
 use published::Published;
 
 /// The DNAT chains run just before `NF_IP_PRI_NAT_DST`, so they precede Docker's rules for a port that its swarm also publishes.
@@ -38,7 +38,7 @@ const ESTABLISHED: Match = Match::State(state::ESTABLISHED | state::RELATED);
 /// The source ports of heddle's health checks. Replies to these ports at a gateway address go to heddle, not to the host.
 const PROBE_PORTS: RangeInclusive<u16> = 61_440..=u16::MAX;
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
-const FIRST_UNPRIVILEGED: u16 = 1024;
+const FIRST_USER_PORT: u16 = 1024;
 /// The smallest range of unprivileged ports that masquerading uses; a smaller one would be exhausted too easily.
 const MIN_SNAT_RANGE_LEN: usize = 256;
 
@@ -84,10 +84,10 @@ impl Sets {
     }
 
     /// Adds the subnets with SNAT. Returns each IP version (true for IPv4) that has any, with the name of its set.
-    fn add_masqueraded(&mut self, networks: &Networks) -> Vec<(bool, String)> {
+    fn add_snat_subnets(&mut self, networks: &Networks) -> Vec<(bool, String)> {
         let add = |is_v4| {
-            let translates = |device: &NetworkDevice| device.routing.translates(is_v4);
-            self.add_subnets("masqueraded", networks, is_v4, translates).map(|set| (is_v4, set))
+            let has_snat = |device: &NetworkDevice| device.routing.translates(is_v4);
+            self.add_subnets("masqueraded", networks, is_v4, has_snat).map(|set| (is_v4, set))
         };
         [true, false].into_iter().filter_map(add).collect()
     }
@@ -98,7 +98,7 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
     let mut sets = Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(names(networks, |_| true)))]);
     let Published { prerouting, output, mut input, mut postrouting } =
         Published::of(setup, networks, &mut sets);
-    let snat_sets = sets.add_masqueraded(networks);
+    let snat_sets = sets.add_snat_subnets(networks);
     // Accept connections from external hosts into a network early, since no later rule translates them.
     let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
     let rule = rule.unless_in(Key::Input, DEVICE_SET).unless(Match::Input(setup.device.clone()));
@@ -166,12 +166,12 @@ fn forward(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     // `ct status` would keep those rules from matching invalid or untracked packets.
     rules.push(Rule::new([Match::Status(status::DNAT)], Action::Accept));
     // Drop invalid packets: NAT does not apply to them, so they would leave with a private source address.
-    let invalid = || Match::State(state::INVALID);
-    rules.push(Rule::new([input(), invalid()], Action::Drop));
+    let invalid_state = || Match::State(state::INVALID);
+    rules.push(Rule::new([input(), invalid_state()], Action::Drop));
     let drop_invalid = |(is_v4, set): &(bool, String)| {
-        Rule::new([invalid()], Action::Drop).if_in(Key::Source(*is_v4), set)
+        Rule::new([invalid_state()], Action::Drop).if_in(Key::Source(*is_v4), set)
     };
-    rules.extend(sets.add_masqueraded(networks).iter().map(drop_invalid));
+    rules.extend(sets.add_snat_subnets(networks).iter().map(drop_invalid));
     for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
         let modes = [
             (GatewayMode::NatUnprotected, None),
@@ -187,10 +187,10 @@ fn forward(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
         }
     }
     for Forward { publication, routed, .. } in &networks.forwards {
-        let span = publication.ports.end() - publication.ports.start();
+        let port_span = publication.ports.end() - publication.ports.start();
         rules.extend(routed.iter().map(|to| {
             let address = Match::Destination(prefix(to.ip().into()));
-            let ports = Match::DestinationPorts(to.port()..=to.port().saturating_add(span));
+            let ports = Match::DestinationPorts(to.port()..=to.port().saturating_add(port_span));
             Rule::new([address, Match::Protocol(publication.protocol), ports], Action::Accept)
                 .if_in(Key::Output, DEVICE_SET)
         }));
@@ -261,8 +261,8 @@ fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> V
         rules.extend(snat_sets.iter().map(for_subnets).chain([rule(Some(input()))]));
     };
     for protocol in [TCP, UDP] {
-        let bypassed = setup.bypassed.iter().filter(|(number, _)| *number == protocol);
-        let ranges = free_ranges(bypassed.map(|(_, ports)| ports.clone()).collect());
+        let xdp_ports = setup.bypassed.iter().filter(|(number, _)| *number == protocol);
+        let ranges = free_ranges(xdp_ports.map(|(_, ports)| ports.clone()).collect());
         for ports in &ranges {
             let conditions = [Match::Protocol(protocol), Match::SourcePorts(ports.clone())];
             masquerade(&conditions, Some(ports.clone()));
@@ -294,8 +294,8 @@ fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16
     // An unprivileged port must not become a privileged one.
     let split = |gap: RangeInclusive<u16>| {
         let (first, last) = gap.into_inner();
-        let low = first..=last.min(FIRST_UNPRIVILEGED - 1);
-        let high = first.max(FIRST_UNPRIVILEGED)..=last;
+        let low = first..=last.min(FIRST_USER_PORT - 1);
+        let high = first.max(FIRST_USER_PORT)..=last;
         [(!low.is_empty()).then_some(low), (high.len() >= MIN_SNAT_RANGE_LEN).then_some(high)]
     };
     gaps.into_iter().flat_map(split).flatten().collect()
@@ -328,7 +328,7 @@ mod tests {
         fn no_masquerade_range_contains_a_port_redirected_by_xdp(ports in prop::collection::vec((1_u16.., 0..3000_u16), 1..9)) {
             let bypassed: Vec<_> = ports.iter().map(|&(first, extra)| first..=first.saturating_add(extra)).collect();
             for range in free_ranges(bypassed.clone()) {
-                prop_assert_eq!(*range.start() < FIRST_UNPRIVILEGED, *range.end() < FIRST_UNPRIVILEGED);
+                prop_assert_eq!(*range.start() < FIRST_USER_PORT, *range.end() < FIRST_USER_PORT);
                 let is_disjoint = |ports: &RangeInclusive<u16>| ports.end() < range.start() || range.end() < ports.start();
                 prop_assert!(bypassed.iter().all(is_disjoint), "{range:?}");
             }

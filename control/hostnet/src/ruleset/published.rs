@@ -46,15 +46,15 @@ impl Published {
         if groups.is_empty() && setup.redirected.is_empty() {
             return rules;
         }
-        let exemptions: Vec<_> = exempt(setup).collect();
-        let bridge_rules = bridged_clients(networks, sets);
+        let exemptions: Vec<_> = exemption_rules(setup).collect();
+        let bridge_rules = hairpin_rules(networks, sets);
         // Skip DNAT for loopback destinations and link-local sources, which the kernel cannot
         // forward. DNAT precedes the check that drops packets for 127.0.0.1 from a link.
         let unroutable = |loopback| {
             [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
                 .map(|condition| Rule::new([condition], Action::Accept))
         };
-        let first_rules = [&exemptions[..], &redirections(setup, networks)].concat();
+        let first_rules = [&exemptions[..], &redirect_rules(setup, networks)].concat();
         rules.prerouting = [&first_rules[..], &bridge_rules, &unroutable(LOOPBACK_V4)].concat();
         rules.output = [&first_rules[..], &unroutable(LOOPBACK_V6)].concat();
         if groups.keys().any(|key| key.protocol == UDP) {
@@ -145,7 +145,7 @@ fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<
             let is_bridged = networks.device_of(gateway).is_some_and(|device| device.is_bridge);
             let is_proxied = |forward @ Forward { publication, .. }: &&Forward| {
                 publication.overlaps(protocol, (gateway, *publication.ports.start()).into())
-                    && (is_bridged || !forward.translates(gateway.is_ipv4()))
+                    && (is_bridged || !forward.has_dnat(gateway.is_ipv4()))
             };
             if let Some(to) = sets.add_ports("proxied", networks.forwards.iter().filter(is_proxied))
             {
@@ -159,7 +159,7 @@ fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<
 
 /// Skips DNAT for clients and targets on the same Linux bridge, which the proxy serves. With `br_netfilter`, the bridge
 /// would have to send the translated frame to the port that it came from.
-fn bridged_clients(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
+fn hairpin_rules(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     let mut rules = Vec::new();
     for bridge in networks.on_link().filter(|device| device.is_bridge) {
         for protocol in [TCP, UDP] {
@@ -178,7 +178,7 @@ fn bridged_clients(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
 }
 
 /// Skips DNAT for local programs that listen on a published port.
-fn exempt(setup: &Setup) -> impl Iterator<Item = Rule> {
+fn exemption_rules(setup: &Setup) -> impl Iterator<Item = Rule> {
     setup.exempt.iter().map(|(protocol, socket)| {
         let address = match socket.ip() {
             IpAddr::V6(any) if any.is_unspecified() => None,
@@ -191,7 +191,7 @@ fn exempt(setup: &Setup) -> impl Iterator<Item = Rule> {
 }
 
 /// Redirects the proxy's clients in a long port range to its first port, where the proxy listens.
-fn redirections(setup: &Setup, networks: &Networks) -> Vec<Rule> {
+fn redirect_rules(setup: &Setup, networks: &Networks) -> Vec<Rule> {
     let mut rules = Vec::new();
     let ranges =
         networks.forwards.iter().filter(|forward| setup.redirected.contains(&forward.publication));
@@ -207,7 +207,7 @@ fn redirections(setup: &Setup, networks: &Networks) -> Vec<Rule> {
             let unroutable = [Match::Destination(LOOPBACK_V6), Match::Source(LINK_LOCAL)];
             let unroutable = unroutable.into_iter().filter(|_| !is_v4).chain(bridge.clone());
             let clients =
-                if forward.translates(is_v4) { unroutable.map(Some).collect() } else { vec![None] };
+                if forward.has_dnat(is_v4) { unroutable.map(Some).collect() } else { vec![None] };
             rules.extend(clients.into_iter().map(|client| {
                 let ports = Match::DestinationPorts(port.saturating_add(1)..=last);
                 let (address, protocol) =

@@ -32,7 +32,7 @@ pub(super) struct PeerState {
     epochs: SaEpochs,
     exchange: Option<Exchange>,
     /// When the next exchange starts, if none is running.
-    renewal: Duration,
+    rekey_at: Duration,
     failures: Failures,
     /// Whether to use ESP in UDP, because plain ESP got no replies.
     needs_udp: bool,
@@ -44,7 +44,7 @@ struct Failures {
     count: u32,
     /// The length of the latest run of similar failures: all refusals by the peer, or all other errors. Each run is logged once.
     similar_in_a_row: u32,
-    last: Option<KeyExchangeError>,
+    last_error: Option<KeyExchangeError>,
     is_expiry_logged: bool,
 }
 
@@ -92,7 +92,7 @@ impl PeerState {
     /// A peer without SAs. The first exchange begins at `start`.
     pub(super) fn new(peer: Peer, start: Duration) -> Self {
         let (epochs, failures) = Default::default();
-        Self { peer, epochs, exchange: None, renewal: start, failures, needs_udp: false }
+        Self { peer, epochs, exchange: None, rekey_at: start, failures, needs_udp: false }
     }
 
     pub(super) fn restored(peer: Peer, saved: Saved, cx: &mut Context) -> Self {
@@ -104,7 +104,7 @@ impl PeerState {
     /// Aborts a running exchange and returns the state for a hot restart.
     pub(super) fn save(&mut self, cx: &mut Context) -> Saved {
         self.close_exchange(cx);
-        Saved { epochs: self.epochs.clone(), renewal: self.renewal, needs_udp: self.needs_udp }
+        Saved { epochs: self.epochs.clone(), renewal: self.rekey_at, needs_udp: self.needs_udp }
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -112,7 +112,7 @@ impl PeerState {
     }
 
     pub(super) fn next_timeout(&self) -> Duration {
-        let deadline = self.exchange.as_ref().map_or(self.renewal, |exchange| exchange.expires_at);
+        let deadline = self.exchange.as_ref().map_or(self.rekey_at, |exchange| exchange.expires_at);
         self.epochs.next_timeout().map_or(deadline, |due| due.min(deadline))
     }
 
@@ -126,14 +126,14 @@ impl PeerState {
     pub(super) fn reschedule(&mut self, start: Duration, parameters_changed: bool, cx: &Context) {
         let installed_at = self.epochs.installed_at().filter(|_| !parameters_changed);
         let deadline = installed_at.map_or(start, |time| start.max(time + cx.policy.time));
-        self.renewal = self.renewal.min(deadline);
+        self.rekey_at = self.rekey_at.min(deadline);
     }
 
     /// Closes the exchange and removes all SAs, because the hosts no longer share an encrypted network.
     pub(super) fn remove_all(&mut self, cx: &mut Context) {
         self.close_exchange(cx);
         let removals = self.epochs.expire(Duration::MAX, cx);
-        self.apply(removals, None, cx);
+        self.queue_commands(removals, None, cx);
     }
 
     pub(super) fn handle_event(&mut self, conn: ConnectionId, event: Event, cx: &mut Context) {
@@ -172,7 +172,7 @@ impl PeerState {
                 self.epochs.retire_old_inbound(conn, sending, cx.now);
                 local.udp_encap |= params.udp_encap;
                 let sas = self.epochs.install_inbound(conn, &secret, Role::Responder, params, cx);
-                self.apply(sas, Some(conn), cx);
+                self.queue_commands(sas, Some(conn), cx);
                 Phase::Preparing(secret)
             }
             (Phase::Preparing(secret), Applied) => {
@@ -223,7 +223,7 @@ impl PeerState {
         self.exchange = Some(Exchange { conn, phase, local, expires_at });
     }
 
-    fn apply(&self, commands: Vec<Command>, conn: Option<ConnectionId>, cx: &mut Context) {
+    fn queue_commands(&self, commands: Vec<Command>, conn: Option<ConnectionId>, cx: &mut Context) {
         if !commands.is_empty() {
             cx.actions.push_back(Action::Apply { peer: self.peer.id, commands, conn });
         }
@@ -250,11 +250,11 @@ impl PeerState {
         };
         if self.failures.count == 0 {
             if has_used_limit_halves(2) {
-                self.renewal = self.renewal.min(cx.now.max(installed_at + MIN_REKEY_INTERVAL));
+                self.rekey_at = self.rekey_at.min(cx.now.max(installed_at + MIN_REKEY_INTERVAL));
             }
         } else if has_used_limit_halves(4) {
             let removals = self.epochs.remove_outbound();
-            self.apply(removals, None, cx);
+            self.queue_commands(removals, None, cx);
         } else if has_used_limit_halves(3) {
             self.warn_of_expiry(cx);
         }
@@ -267,12 +267,12 @@ impl PeerState {
     }
 
     pub(super) fn rekey_now(&mut self, cx: &mut Context) {
-        self.renewal = self.renewal.min(cx.now);
+        self.rekey_at = self.rekey_at.min(cx.now);
     }
 
     pub(super) fn handle_timeout(&mut self, cx: &mut Context) {
         let removals = self.epochs.expire(cx.now, cx);
-        self.apply(removals, None, cx);
+        self.queue_commands(removals, None, cx);
         // This check needs no timer of its own, because failed rekeying attempts are retried often enough.
         if self.epochs.installed_at().is_some_and(|time| time + cx.policy.time * 3 / 2 <= cx.now) {
             self.warn_of_expiry(cx);
@@ -281,7 +281,7 @@ impl PeerState {
             Some(exchange) if exchange.expires_at <= cx.now => {
                 self.abort_exchange(KeyExchangeError::Silent, cx)
             }
-            None if self.renewal <= cx.now => self.start_exchange(cx),
+            None if self.rekey_at <= cx.now => self.start_exchange(cx),
             _ => {}
         }
     }
@@ -291,8 +291,8 @@ impl PeerState {
             peer: self.peer.id,
             sending: self.epochs.outbound_status(now),
             inbound: self.epochs.all_inbound_spis().count(),
-            renewal: self.exchange.is_none().then(|| self.renewal.saturating_sub(now)),
-            failure: self.failures.last.clone(),
+            renewal: self.exchange.is_none().then(|| self.rekey_at.saturating_sub(now)),
+            failure: self.failures.last_error.clone(),
         }
     }
 
@@ -325,11 +325,11 @@ impl PeerState {
 
     /// Installs the new outbound SAs and schedules the next rekeying.
     fn complete_exchange(&mut self, commands: Vec<Command>, conn: ConnectionId, cx: &mut Context) {
-        self.apply(commands, Some(conn), cx);
+        self.queue_commands(commands, Some(conn), cx);
         if std::mem::take(&mut self.failures).count > MAX_UNLOGGED_FAILURES {
             cx.actions.push_back(Action::LogRecovery(self.peer));
         }
-        self.renewal = cx.now + cx.jitter(cx.policy.time, 0.1);
+        self.rekey_at = cx.now + cx.jitter(cx.policy.time, 0.1);
     }
 
     /// Closes the running exchange, complete or not, and returns its phase.
@@ -338,7 +338,7 @@ impl PeerState {
         cx.close(conn);
         if matches!(phase, Phase::Preparing(_) | Phase::Completing) {
             let removals = self.epochs.remove_unannounced(conn, cx);
-            self.apply(removals, None, cx);
+            self.queue_commands(removals, None, cx);
         }
         Some(phase)
     }
@@ -349,24 +349,24 @@ impl PeerState {
             None | Some(Phase::Switching) => {}
             Some(phase) if phase.is_responder() => {
                 let earliest_retry = cx.now + cx.jitter(INITIAL_BACKOFF, 0.5);
-                self.renewal = self.renewal.max(earliest_retry);
+                self.rekey_at = self.rekey_at.max(earliest_retry);
             }
             Some(_) => self.back_off(failure, cx),
         }
     }
 
     fn back_off(&mut self, failure: KeyExchangeError, cx: &mut Context) {
-        let Failures { count, similar_in_a_row, last, .. } = &mut self.failures;
+        let Failures { count, similar_in_a_row, last_error, .. } = &mut self.failures;
         let backoff = INITIAL_BACKOFF * (1 << (*count).min(16));
-        self.renewal = cx.now + cx.jitter(backoff.min(MAX_BACKOFF), 0.5);
+        self.rekey_at = cx.now + cx.jitter(backoff.min(MAX_BACKOFF), 0.5);
         *count = count.saturating_add(1);
         let is_refusal = |failure: &KeyExchangeError| *failure == KeyExchangeError::Refused;
-        let is_similar = last.as_ref().map(is_refusal) == Some(is_refusal(&failure));
-        *similar_in_a_row = if is_similar { similar_in_a_row.saturating_add(1) } else { 1 };
+        let is_same_kind = last_error.as_ref().map(is_refusal) == Some(is_refusal(&failure));
+        *similar_in_a_row = if is_same_kind { similar_in_a_row.saturating_add(1) } else { 1 };
         if *similar_in_a_row == MAX_UNLOGGED_FAILURES + 1 {
             cx.actions.push_back(Action::LogFailure(self.peer, failure.clone()));
         }
-        *last = Some(failure);
+        *last_error = Some(failure);
     }
 }
 

@@ -260,13 +260,13 @@ fn sas_expire_when_rekeying_keeps_failing() {
 #[test]
 fn removing_a_peer_removes_its_sas_and_state() {
     let mut test = Fixture::with_sas();
-    let renewed = Peer { fingerprint: Fingerprint([8; 32]), ..peer(9) };
-    for peers in [&[renewed][..], &[]] {
+    let changed_peer = Peer { fingerprint: Fingerprint([8; 32]), ..peer(9) };
+    for peers in [&[changed_peer][..], &[]] {
         test.now += Duration::from_secs(1);
         test.keyring.configure(&spec(peers), test.now);
         let lines = describe(&test.actions());
-        let removed = lines.iter().filter(|line| line.starts_with("remove")).count();
-        assert_eq!(removed, if peers.is_empty() { 0 } else { 5 }, "{lines:?}");
+        let removed_count = lines.iter().filter(|line| line.starts_with("remove")).count();
+        assert_eq!(removed_count, if peers.is_empty() { 0 } else { 5 }, "{lines:?}");
         assert_eq!(lines.iter().any(|line| line == "connect"), !peers.is_empty());
     }
     assert_eq!((test.keyring.next_timeout(), test.keyring.status(test.now)), (None, vec![]));
@@ -290,8 +290,8 @@ fn lower_fingerprint_wins_simultaneous_exchanges() {
         let mut test = Fixture::new(&[peer(fingerprint)]);
         let outgoing = test.propose();
         let incoming = test.accept(fingerprint);
-        let closed = if local_wins { incoming } else { outgoing };
-        assert!(matches!(test.actions()[..], [Action::Close(conn)] if conn == closed));
+        let closed_conn = if local_wins { incoming } else { outgoing };
+        assert!(matches!(test.actions()[..], [Action::Close(conn)] if conn == closed_conn));
         let has_replied = !test.receive(incoming, Message::Propose(params())).is_empty();
         assert_eq!(has_replied, !local_wins);
     }
@@ -395,11 +395,11 @@ fn handshakes_with_many_new_peers_are_paced() {
     };
     let peers: Vec<Peer> = (0..1009).map(peer).collect();
     let mut test = Fixture::new(&peers);
-    let mut connected = 0;
-    while connected < peers.len() {
+    let mut connect_count = 0;
+    while connect_count < peers.len() {
         let count = test.actions().len();
         assert!(count <= 1, "{count} at once");
-        connected += count;
+        connect_count += count;
         test.now = test.keyring.next_timeout().unwrap();
     }
 }

@@ -32,8 +32,8 @@ struct HostPair {
 
 /// A loopback address that is unique to this test and process.
 fn address(test: u8, host: u8) -> IpAddr {
-    let run = u8::try_from(std::process::id() % 250).unwrap();
-    IpAddr::from([127, 1 + run, test, host])
+    let pid_octet = u8::try_from(std::process::id() % 250).unwrap();
+    IpAddr::from([127, 1 + pid_octet, test, host])
 }
 
 impl TestHost {
@@ -46,7 +46,7 @@ impl TestHost {
         Peer { id: PEER, address: self.address, fingerprint: self.identity.fingerprint() }
     }
 
-    fn follow(&self, peer: Peer, time: Duration) {
+    fn set_peer(&self, peer: Peer, time: Duration) {
         self.configure(peer, KeyPolicy { time, ..KeyPolicy::default() });
     }
 
@@ -75,14 +75,14 @@ impl HostPair {
             TestHost::new(new_identity(), WORKERS[usize::from(host)], address(test, host + 1))
         });
         let pair = Self { hosts, used_keys: HashSet::new(), is_tearing_down: false };
-        pair.follow(time);
+        pair.set_peers(time);
         pair
     }
 
-    fn follow(&self, time: Duration) {
+    fn set_peers(&self, time: Duration) {
         let [host_a, host_b] = &self.hosts;
-        host_a.follow(host_b.peer(), time);
-        host_b.follow(host_a.peer(), time);
+        host_a.set_peer(host_b.peer(), time);
+        host_b.set_peer(host_a.peer(), time);
     }
 
     /// Applies both hosts' commands until `is_done` holds.
@@ -95,7 +95,7 @@ impl HostPair {
                     batch = host_b.batches.recv() => (1, batch),
                 };
                 let batch = batch.expect("the thread is running");
-                batch.commands.iter().for_each(|command| self.command(host, command));
+                batch.commands.iter().for_each(|command| self.apply_command(host, command));
                 batch.published();
             }
         };
@@ -103,7 +103,7 @@ impl HostPair {
     }
 
     /// Applies a command, and checks that every outbound SA has its inbound SA while both are in use.
-    fn command(&mut self, host: usize, command: &Command) {
+    fn apply_command(&mut self, host: usize, command: &Command) {
         let peer = &self.hosts[1 - host].sas;
         match command {
             Command::InstallOutbound(sa) => {
@@ -135,7 +135,7 @@ impl HostPair {
         let TestHost { identity, address, .. } = &self.hosts[host];
         // The new thread binds the port once the old one has exited.
         self.hosts[host] = TestHost::new(identity.clone(), WORKERS[host], *address);
-        self.follow(time);
+        self.set_peers(time);
     }
 }
 
@@ -176,12 +176,12 @@ async fn sas_are_negotiated_and_removed_when_the_peer_list_changes() {
 async fn wrong_fingerprint_is_reported_on_both_hosts() {
     let mut pair = HostPair::new(3, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    let wrong = Peer { fingerprint: Fingerprint([7; 32]), ..host_b.peer() };
-    host_a.follow(wrong, HOUR);
+    let wrong_peer = Peer { fingerprint: Fingerprint([7; 32]), ..host_b.peer() };
+    host_a.set_peer(wrong_peer, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Stranger(host_b.identity.fingerprint())).await;
     host_b.wait_for_failure(KeyExchangeError::Refused).await;
     assert_eq!(host_a.thread.status()[0].sending, None);
-    host_a.follow(host_b.peer(), HOUR);
+    host_a.set_peer(host_b.peer(), HOUR);
     pair.run_until(HostPair::sas_match).await;
 }
 
@@ -189,7 +189,7 @@ async fn wrong_fingerprint_is_reported_on_both_hosts() {
 async fn closed_port_is_reported_as_unreachable() {
     let pair = HostPair::new(4, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    host_a.follow(Peer { address: address(4, 3), ..host_b.peer() }, HOUR);
+    host_a.set_peer(Peer { address: address(4, 3), ..host_b.peer() }, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Unreachable(ErrorKind::ConnectionRefused)).await;
 }
 
@@ -197,7 +197,7 @@ async fn closed_port_is_reported_as_unreachable() {
 async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
     let pair = HostPair::new(67, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    host_b.follow(Peer { address: address(67, 3), ..host_a.peer() }, HOUR);
+    host_b.set_peer(Peer { address: address(67, 3), ..host_a.peer() }, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Refused).await;
 }
 
@@ -205,8 +205,8 @@ async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
 async fn a_connection_that_breaks_during_the_handshake_is_not_a_refusal() {
     let pair = HostPair::new(6, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    let listener = listener(SocketAddr::new(address(6, 3), KEY_EXCHANGE_PORT)).unwrap();
-    host_a.follow(Peer { address: address(6, 3), ..host_b.peer() }, HOUR);
+    let listener = bind_listener(SocketAddr::new(address(6, 3), KEY_EXCHANGE_PORT)).unwrap();
+    host_a.set_peer(Peer { address: address(6, 3), ..host_b.peer() }, HOUR);
     drop(listener.accept().await.unwrap());
     host_a.wait_for_failure(KeyExchangeError::Broken).await;
 }
@@ -239,11 +239,11 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
         streams
             .push(connect_from(Some(pair.hosts[1].address), to).await.expect("the port is open"));
     }
-    let mut kept_open = 0;
+    let mut open_count = 0;
     for stream in streams {
-        kept_open += usize::from(time_until_closed(stream).await > HANDSHAKE_TIMEOUT / 2);
+        open_count += usize::from(time_until_closed(stream).await > HANDSHAKE_TIMEOUT / 2);
     }
-    assert!((1..=MAX_HANDSHAKES_PER_ADDRESS).contains(&kept_open), "{kept_open} were kept open");
+    assert!((1..=MAX_HANDSHAKES_PER_ADDRESS).contains(&open_count), "{open_count} were kept open");
     assert!(started.elapsed() < 2 * HANDSHAKE_TIMEOUT);
     pair.rekey().await;
 }

@@ -104,7 +104,7 @@ struct Network {
     pools: Vec<Pool>,
     leases: Map<IpAddr, Lease>,
     /// The addresses of remote endpoints. Their leases are stored on their own hosts.
-    remote: Map<IpAddr, ()>,
+    remote_ips: Map<IpAddr, ()>,
 }
 
 impl Default for Ipam {
@@ -141,13 +141,13 @@ impl Ipam {
         let name = &network.name;
         let state = Arc::make_mut(self.networks.entry(name.clone()).or_default());
         let is_in_subnet = |address: &IpAddr| network.subnet_of(*address).is_some();
-        let outside_subnets: Vec<IpAddr> =
+        let stale_addresses: Vec<IpAddr> =
             state.leases.keys().copied().filter(|a| !is_in_subnet(a)).collect();
-        for address in &outside_subnets {
+        for address in &stale_addresses {
             state.leases.remove(address);
         }
         state.rebuild_pools(network);
-        outside_subnets.into_iter().map(|address| deletion_record(name, address)).collect()
+        stale_addresses.into_iter().map(|address| deletion_record(name, address)).collect()
     }
 
     /// Sets this host's address blocks, by network. Other addresses are allocated only once these
@@ -182,7 +182,7 @@ impl Ipam {
 
     /// The number of free addresses in one block.
     pub fn left_in(&self, network: &str, block: AddressBlock, now: Duration) -> usize {
-        let addresses = pool::addresses(block);
+        let addresses = pool::block_addresses(block);
         let Some(state) = self.networks.get(network) else { return addresses.count() };
         let is_free = |address: &IpAddr| {
             state.pools.iter().any(|pool| pool.is_free(*address, state.in_use(), now))
@@ -201,7 +201,7 @@ impl Ipam {
     /// Existing leases are unaffected.
     pub fn set_elsewhere(&mut self, network: &str, addresses: impl IntoIterator<Item = IpAddr>) {
         if let Ok(state) = self.network_mut(network) {
-            state.remote = addresses.into_iter().map(|address| (address, ())).collect();
+            state.remote_ips = addresses.into_iter().map(|address| (address, ())).collect();
         }
     }
 
@@ -209,9 +209,9 @@ impl Ipam {
     pub fn move_elsewhere(&mut self, network: &str, address: IpAddr, is_remote: bool) {
         let Ok(state) = self.network_mut(network) else { return };
         if is_remote {
-            state.remote.insert(address, ());
+            state.remote_ips.insert(address, ());
         } else {
-            state.remote.remove(&address);
+            state.remote_ips.remove(&address);
         }
     }
 
@@ -304,8 +304,8 @@ impl Ipam {
         let address_blocks = Arc::clone(&self.address_blocks);
         let local_blocks = address_blocks.get(network).map_or(&[][..], Vec::as_slice);
         let state = self.network_mut(network)?;
-        let Network { pools, leases, remote } = &mut *state;
-        let in_use = InUse { leases, remote };
+        let Network { pools, leases, remote_ips } = &mut *state;
+        let in_use = InUse { leases, remote: remote_ips };
         let mut candidates: Vec<_> = pools.iter_mut().filter(|pool| is_candidate(pool)).collect();
         let in_local_block = candidates
             .iter_mut()
@@ -326,14 +326,14 @@ impl Ipam {
         owner: &str,
         now: Duration,
     ) -> Result<Record, Error> {
-        let until = now.saturating_add(self.quarantine);
+        let quarantine_end = now.saturating_add(self.quarantine);
         let state = self.network_mut(network)?;
         let (network, owner) = (network.to_owned(), owner.to_owned());
         let mut lease = Lease { owner, rests_until: None };
         if state.leases.get(&address) != Some(&lease) {
             return Err(Error::NotHeld { network, address, owner: lease.owner });
         }
-        lease.rests_until = Some(until);
+        lease.rests_until = Some(quarantine_end);
         state.leases.insert(address, lease.clone());
         Ok(Record { network, address, lease: Some(lease) })
     }
@@ -384,11 +384,11 @@ impl Ipam {
 
 impl Network {
     fn in_use(&self) -> InUse<'_> {
-        InUse { leases: &self.leases, remote: &self.remote }
+        InUse { leases: &self.leases, remote: &self.remote_ips }
     }
 
     fn is_remote(&self, address: IpAddr) -> bool {
-        self.remote.contains_key(&address)
+        self.remote_ips.contains_key(&address)
     }
 
     /// Rebuilds the pools. An unchanged subnet keeps its cursor; any other starts after its highest

@@ -61,8 +61,8 @@ impl Pool {
         InUse { leases, remote }: InUse<'_>,
         now: Duration,
     ) -> bool {
-        let is_held = leases.get(&address).is_some_and(|lease| lease.prevents_reuse(now));
-        !is_held && !remote.contains_key(&address) && self.is_for_endpoints(address)
+        let is_unavailable = leases.get(&address).is_some_and(|lease| lease.prevents_reuse(now));
+        !is_unavailable && !remote.contains_key(&address) && self.is_for_endpoints(address)
     }
 
     /// The number of free addresses in the range. An address that is both leased here and used by a
@@ -88,7 +88,7 @@ impl Pool {
         in_use: InUse<'_>,
         now: Duration,
     ) -> Option<IpNet> {
-        let candidates = || blocks.iter().flat_map(|block| addresses(*block));
+        let candidates = || blocks.iter().flat_map(|block| block_addresses(*block));
         let free_addresses = || candidates().filter(|address| self.is_free(*address, in_use, now));
         let after_cursor =
             free_addresses().filter(|address| to_number(*address) >= self.cursor).min();
@@ -122,7 +122,7 @@ impl Pool {
     }
 }
 
-pub(super) fn addresses((first, last): AddressBlock) -> impl Iterator<Item = IpAddr> {
+pub(super) fn block_addresses((first, last): AddressBlock) -> impl Iterator<Item = IpAddr> {
     let family = Family::of(first);
     (to_number(first)..=to_number(last)).map(move |bits| from_number(bits, family))
 }

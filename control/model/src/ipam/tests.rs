@@ -210,7 +210,7 @@ impl Reference {
         }
     }
 
-    fn hold(&mut self, address: IpAddr, owner: &str) {
+    fn add_lease(&mut self, address: IpAddr, owner: &str) {
         self.released.remove(&address);
         self.held.insert(address, owner.to_owned());
     }
@@ -221,7 +221,7 @@ struct Harness {
     ipam: Ipam,
     reference: Reference,
     now: u64,
-    stored: BTreeMap<IpAddr, Record>,
+    stored_records: BTreeMap<IpAddr, Record>,
 }
 
 impl Harness {
@@ -236,7 +236,7 @@ impl Harness {
                 expired.into_iter().for_each(|record| self.store(record));
             }
             Operation::Restart => {
-                let stored = self.stored.values().cloned();
+                let stored = self.stored_records.values().cloned();
                 self.ipam = Ipam::restore(QUARANTINE, stored, secs(self.now));
                 self.ipam.set_network(lan);
             }
@@ -245,7 +245,7 @@ impl Harness {
     }
 
     fn store(&mut self, record: Record) {
-        self.stored.insert(record.address, record);
+        self.stored_records.insert(record.address, record);
     }
 
     fn allocate(&mut self, owner: &str) -> Result<(), TestCaseError> {
@@ -253,7 +253,7 @@ impl Harness {
         match self.ipam.allocate("lan", Family::V4, owner, secs(self.now)) {
             Ok((net, record)) => {
                 prop_assert!(free_addresses.contains(&net.addr()));
-                self.reference.hold(net.addr(), owner);
+                self.reference.add_lease(net.addr(), owner);
                 self.store(record);
             }
             Err(Error::Exhausted { held, resting, .. }) => {
@@ -270,7 +270,7 @@ impl Harness {
         let claim = self.ipam.claim("lan", address, owner, secs(self.now));
         prop_assert_eq!(claim.is_ok(), self.reference.may_claim(address, owner, self.now));
         if let Ok((_, record)) = claim {
-            self.reference.hold(address, owner);
+            self.reference.add_lease(address, owner);
             self.store(record);
         }
         Ok(())
@@ -301,11 +301,11 @@ proptest! {
     fn allocator_matches_the_reference_model(operations in prop::collection::vec(operation(), 1..257)) {
         let subnet = json!({ "subnets": ["10.0.9.0/27"], "reserved": { "router": "10.0.9.9" } });
         let lan = network(subnet.clone());
-        let (reference, stored) = (Reference::default(), BTreeMap::new());
-        let mut harness = Harness { ipam: ipam(subnet), reference, now: 0, stored };
+        let (reference, stored_records) = (Reference::default(), BTreeMap::new());
+        let mut harness = Harness { ipam: ipam(subnet), reference, now: 0, stored_records };
         for operation in operations {
             harness.apply(operation, &lan)?;
-            let stored = harness.stored.values().filter(|record| record.lease.is_some()).cloned();
+            let stored = harness.stored_records.values().filter(|record| record.lease.is_some()).cloned();
             prop_assert_eq!(stored.collect::<Vec<_>>(), records(&harness.ipam));
         }
     }

@@ -29,9 +29,9 @@ impl Planner<'_> {
         let mut unused_leases = Vec::new();
         for (network, address, lease) in ipam.leases().filter(|(.., l)| l.rests_until.is_none()) {
             let spec = model.networks.get(network).map(|network| &network.spec);
-            let kept_addresses = self.addresses.entry(lease.owner.clone()).or_default();
+            let kept_addresses = self.leased_ips.entry(lease.owner.clone()).or_default();
             let is_yielded = ipam.is_yielded(network, address);
-            let is_kept = if let Some(name) = service::service_of_owner(&lease.owner) {
+            let keeps_lease = if let Some(name) = service::service_of_owner(&lease.owner) {
                 let service = services.get(name).filter(|service| service.network == network);
                 let service = service.filter(|service| !is_yielded || !service.is_allocated());
                 let keeps_vip = |(service, spec): (&&_, _)| {
@@ -44,7 +44,7 @@ impl Planner<'_> {
                 port.zip(spec)
                     .is_some_and(|(port, spec)| keeps_address(port, spec, address, kept_addresses))
             };
-            if !is_kept {
+            if !keeps_lease {
                 unused_leases.push((network.to_owned(), address, lease.owner.clone()));
             }
         }
@@ -88,7 +88,7 @@ impl Planner<'_> {
     /// Allocates an address of each IP version that the port lacks and its network has.
     pub(super) fn allocate_addresses(&mut self, port: &config::Port) {
         for family in [Family::V4, Family::V6] {
-            let leased_addresses = self.addresses.get(&port.name).into_iter().flatten();
+            let leased_addresses = self.leased_ips.get(&port.name).into_iter().flatten();
             let network = self.next.model.networks.get(&port.network).into_iter();
             let subnets = network.flat_map(|network| &network.spec.subnets);
             let has_subnet = has_family(subnets.map(|subnet| &subnet.prefix), family);
@@ -102,7 +102,7 @@ impl Planner<'_> {
     pub(super) fn allocate_vips(&mut self, spec: &config::Service) {
         let Some(network) = self.next.model.networks.get(&spec.network) else { return };
         let owner = service::lease_owner(&spec.name);
-        let kept_addresses = self.addresses.get(&owner).map_or(&[][..], Vec::as_slice);
+        let kept_addresses = self.leased_ips.get(&owner).map_or(&[][..], Vec::as_slice);
         for result in
             service::allocate(&mut self.next.ipam, spec, &network.spec, kept_addresses, self.now)
         {
@@ -112,7 +112,7 @@ impl Planner<'_> {
 
     /// Takes a port's leased addresses: IPv4 before IPv6, and then in the configured order.
     pub(super) fn take_addresses(&mut self, port: &config::Port) -> Vec<IpNet> {
-        let mut addresses = self.addresses.remove(&port.name).unwrap_or_default();
+        let mut addresses = self.leased_ips.remove(&port.name).unwrap_or_default();
         let position = |net: &IpNet| port.addresses.iter().position(|a| a.ip == net.addr());
         addresses.sort_by_key(|net| (net.addr().is_ipv6(), position(net)));
         addresses
@@ -127,7 +127,7 @@ impl Planner<'_> {
     ) {
         match result {
             Ok((net, record)) => {
-                self.addresses.entry(owner.to_owned()).or_default().push(net);
+                self.leased_ips.entry(owner.to_owned()).or_default().push(net);
                 self.plan.records.extend((old_lease != record.lease).then_some(record));
             }
             // The network failed to plan, and that error is already recorded.

@@ -118,8 +118,8 @@ impl Planner<'_> {
         let old = self.old.networks.get(&spec.name).map(|old| &old.spec);
         let old = old.filter(|_| underlay.spec.mtu.is_none());
         // Enabling encryption must lower the MTU, so the previous one is not kept then.
-        let mtu_keys = |overlay: config::Overlay| (overlay.derives_mtu, overlay.encrypted);
-        let old = old.filter(|old| old.overlay.map(mtu_keys) == spec.overlay.map(mtu_keys));
+        let mtu_settings = |overlay: config::Overlay| (overlay.derives_mtu, overlay.encrypted);
+        let old = old.filter(|old| old.overlay.map(mtu_settings) == spec.overlay.map(mtu_settings));
         let old_mtu = old.map(|old| old.mtu);
         // ESP tunnel mode adds a second IP header. Only a derived MTU allows for it; an explicit MTU may rely on ICMP errors instead.
         let tunnel_overhead = match underlay.address {
@@ -133,8 +133,8 @@ impl Planner<'_> {
             true => min_mtu.max(derived_mtu.unwrap_or(min_mtu)).max(old_mtu.unwrap_or(min_mtu)),
             false => spec.mtu,
         };
-        let fits = max_mtu.is_some_and(|max_mtu| mtu <= max_mtu);
-        if fits || old_mtu == Some(mtu) || !self.is_underlay_mtu_known {
+        let fits_underlay = max_mtu.is_some_and(|max_mtu| mtu <= max_mtu);
+        if fits_underlay || old_mtu == Some(mtu) || !self.is_underlay_mtu_known {
             return Some(mtu);
         }
         let (network, most) = (spec.name.clone(), max_mtu.map_or(0, Mtu::bytes));

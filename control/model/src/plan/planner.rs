@@ -23,7 +23,7 @@ pub(crate) struct Planner<'a> {
     pub(super) plan: Plan,
     pub(super) now: Duration,
     /// The addresses of each endpoint and service, by lease owner.
-    pub(crate) addresses: HashMap<String, Vec<IpNet>>,
+    pub(crate) leased_ips: HashMap<String, Vec<IpNet>>,
     /// The network and address of each lease that this plan releases.
     pub(super) released_addresses: HashSet<(String, IpAddr)>,
     /// Whether the underlay's MTU is known, not assumed.
@@ -34,9 +34,9 @@ pub(crate) struct Planner<'a> {
 impl<'a> Planner<'a> {
     /// A planner for the transition from the model `old`. `next` is the starting state, which planning then modifies.
     pub(super) fn new(old: &'a Model, next: Inventory, now: Duration) -> Self {
-        let (plan, addresses, released_addresses, is_underlay_mtu_known, errors) =
+        let (plan, leased_ips, released_addresses, is_underlay_mtu_known, errors) =
             Default::default();
-        Self { old, next, plan, now, addresses, released_addresses, is_underlay_mtu_known, errors }
+        Self { old, next, plan, now, leased_ips, released_addresses, is_underlay_mtu_known, errors }
     }
 
     /// The plan, or all errors.
@@ -111,8 +111,8 @@ impl<'a> Planner<'a> {
             self.segment_id(&spec.name, Owner::of_segment(spec), old_id)?
         };
         let mtu = self.resolve_mtu(spec, desired)?;
-        let old_host = old.filter(|old| old.id == id).map(|old| old.host);
-        let host = self.port_id(&spec.name, Owner::Gateway(&spec.name), old_host)?;
+        let old_gateway_port = old.filter(|old| old.id == id).map(|old| old.host);
+        let host = self.port_id(&spec.name, Owner::Gateway(&spec.name), old_gateway_port)?;
         self.plan.records.extend(self.next.ipam.set_network(spec));
         let network = Network {
             id,
@@ -153,17 +153,17 @@ impl<'a> Planner<'a> {
         if with_mac.is_empty() {
             return;
         }
-        let mut default_owners = HashMap::new();
+        let mut default_mac_owners = HashMap::new();
         for (_, port) in without_mac {
             let old = self.old.endpoints.get(&port.name);
             if let Some(old) = old.filter(|old| old.spec.network == port.network) {
-                default_owners.insert((&*port.network, old.mac), &port.name);
+                default_mac_owners.insert((&*port.network, old.mac), &port.name);
             }
         }
         for (_, port) in with_mac {
             let Some(mac) = port.mac else { continue };
             let is_new = self.old.endpoints.get(&port.name).is_none_or(|old| old.mac != mac);
-            if let Some(owner) = default_owners.get(&(&*port.network, mac)).filter(|_| is_new) {
+            if let Some(owner) = default_mac_owners.get(&(&*port.network, mac)).filter(|_| is_new) {
                 let (endpoint, network) = (port.name.clone(), port.network.clone());
                 let owner = (*owner).clone();
                 self.errors.push(PlanError::TakenMac { endpoint, network, mac, owner });
@@ -237,7 +237,7 @@ impl<'a> Planner<'a> {
         owner: Owner<'_>,
         old: Option<PortId>,
     ) -> Option<PortId> {
-        let id = old.map_or_else(|| self.next.ids.port_of(owner), Ok);
+        let id = old.map_or_else(|| self.next.ids.assign_port(owner), Ok);
         self.check_id(name, id)
     }
 
@@ -247,7 +247,7 @@ impl<'a> Planner<'a> {
         owner: Owner<'_>,
         old: Option<SegmentId>,
     ) -> Option<SegmentId> {
-        let id = old.map_or_else(|| self.next.ids.segment_of(owner), Ok);
+        let id = old.map_or_else(|| self.next.ids.assign_segment(owner), Ok);
         self.check_id(name, id)
     }
 

@@ -93,7 +93,7 @@ impl Planner<'_> {
                     && !desired.occupied_ports.contains(&(protocol, port))
                     && claims.conflict(with_published_port(on_all_addresses, port)).is_none()
             };
-            let Some(port) = candidates(&key).find(is_free) else {
+            let Some(port) = candidate_ports(&key).find(is_free) else {
                 self.errors.push(PlanError::NoPort { service: key.0 });
                 continue;
             };
@@ -116,7 +116,7 @@ impl Planner<'_> {
 
 /// All ports of the range, starting at a hash of the service and its port. A new service thus
 /// rarely gets the port of a removed one, and TCP and UDP get the same port if it is free.
-fn candidates((service, _, port): &ListenerKey) -> impl Iterator<Item = u16> {
+fn candidate_ports((service, _, port): &ListenerKey) -> impl Iterator<Item = u16> {
     let (first, last) = (*ALLOCATION_RANGE.start(), *ALLOCATION_RANGE.end());
     let hash = fnv1a(format!("{service} {port}").bytes());
     let start =

@@ -99,7 +99,7 @@ impl Inventory {
     }
 
     /// Plans to mark all backends of these services as failing, and to end the drains of removed ones; `None` if nothing changes.
-    pub fn close_services(&self, names: &BTreeSet<String>) -> Option<Plan> {
+    pub fn fail_backends(&self, names: &BTreeSet<String>) -> Option<Plan> {
         self.change_status(names, |service| {
             service.standings.iter_mut().for_each(|status| status.is_failing = true);
             service.removed.clear();
@@ -150,7 +150,7 @@ impl Planner<'_> {
     ) -> Option<Arc<Service>> {
         let network = self.next.model.networks.get(&spec.network)?;
         let spec = &self.next.model.with_selected_backends(network.id, spec);
-        let nets = self.addresses.remove(&lease_owner(&spec.name)).unwrap_or_default();
+        let nets = self.leased_ips.remove(&lease_owner(&spec.name)).unwrap_or_default();
         let vips = match spec.host {
             Some(_) => spec.vips.clone(),
             None => sort_addresses(spec, &network.spec, nets),
@@ -159,7 +159,7 @@ impl Planner<'_> {
         let drain_start =
             |target: &BackendTarget| drains.get(&(spec.name.clone(), target.clone())).copied();
         let standings = Service::standings(old, spec, drain_start, self.now);
-        let removed = Service::removed(old, spec, drains, self.now);
+        let removed = Service::removed_backends(old, spec, drains, self.now);
         let ports = published::ports(spec, &self.next.published);
         let (segment, spec) = (network.id, Arc::clone(spec));
         let service = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
@@ -197,8 +197,8 @@ pub(crate) fn keeps_address(
     net.is_some()
 }
 
-fn needs_vip(subnet: &config::Subnet, kept: &[IpNet]) -> bool {
-    subnet.gateway.is_some() && !kept.iter().any(|net| subnet.prefix.contains(net))
+fn needs_vip(subnet: &config::Subnet, kept_vips: &[IpNet]) -> bool {
+    subnet.gateway.is_some() && !kept_vips.iter().any(|net| subnet.prefix.contains(net))
 }
 
 /// Allocates an automatic VIP in each subnet that has a gateway and no address in `kept`.

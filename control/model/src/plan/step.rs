@@ -25,11 +25,11 @@ impl Inventory {
         let mut planner = Planner::new(&self.model, self.clone(), now);
         let result = match step {
             Step::Peer { old, new } => planner.step_peer(old.as_ref(), new.as_ref()),
-            Step::Service { old, new } => planner.step_service(old.as_ref(), new.as_ref()),
+            Step::Service { old, new } => planner.plan_service_step(old.as_ref(), new.as_ref()),
             // Only a full plan can reassign fallback MAC addresses, which a removal may free.
             _ if self.has_fallback_mac => None,
             _ if self.affects_selected_backends(step) => None,
-            Step::Remote { old, new } => planner.step_remote(old.as_ref(), new.as_ref()),
+            Step::Remote { old, new } => planner.plan_remote_step(old.as_ref(), new.as_ref()),
             Step::Endpoint { old: None, new: Some(new) } => planner.add_endpoint(new),
             Step::Endpoint { old: Some(old), new: None } => planner.remove_endpoint(old),
             Step::Endpoint { old: Some(old), new: Some(new) } => planner.change_endpoint(old, new),
@@ -44,11 +44,11 @@ impl Inventory {
             Step::Endpoint { old, new } => old
                 .iter()
                 .chain(new)
-                .any(|spec| self.model.selects_any(&spec.network, &spec.aliases)),
+                .any(|spec| self.model.has_alias_backend(&spec.network, &spec.aliases)),
             Step::Remote { old, new } => old
                 .iter()
                 .chain(new)
-                .any(|spec| self.model.selects_any(&spec.network, &spec.aliases)),
+                .any(|spec| self.model.has_alias_backend(&spec.network, &spec.aliases)),
             _ => false,
         }
     }
@@ -62,8 +62,8 @@ impl Plan {
         for mut change in later.changes {
             if let Change::PeerChanged { old, new } = &mut change {
                 let is_same_peer = |earlier: &mut Change| matches!(earlier, Change::PeerChanged { old, .. } if old.id == new.id);
-                let earlier = self.changes.extract_if(.., is_same_peer).next();
-                if let Some(Change::PeerChanged { old: original, .. }) = earlier {
+                let earlier_change = self.changes.extract_if(.., is_same_peer).next();
+                if let Some(Change::PeerChanged { old: original, .. }) = earlier_change {
                     *old = original;
                 }
                 if old == new {
@@ -133,13 +133,13 @@ impl Planner<'_> {
         if !peer.segments.is_empty() {
             return None;
         }
-        self.retire(peer.id);
+        self.retire_port(peer.id);
         self.plan.changes.push(Change::PeerRemoved(peer));
         Some(())
     }
 
     /// Plans a remote's change. A removal is ordered after the addition that replaces it.
-    fn step_remote(
+    fn plan_remote_step(
         &mut self,
         old: Option<&Arc<config::Remote>>,
         new: Option<&Arc<config::Remote>>,
@@ -209,9 +209,9 @@ impl Planner<'_> {
         let ips = || addresses.iter().map(|net| net.addr());
         let mac = spec.mac.unwrap_or_else(|| config::default_mac(&network.spec, ips, &spec.name));
         let (next, key) = (&mut self.next, (network.id, mac));
-        let is_taken =
+        let is_mac_taken =
             next.model.residents.contains_key(&key) || next.model.remotes.contains_key(&key);
-        if is_taken || mac == network.gateway_mac {
+        if is_mac_taken || mac == network.gateway_mac {
             return None;
         }
         let id = next.ids.allocate_port().ok()?;
@@ -228,8 +228,8 @@ impl Planner<'_> {
     /// needs a full plan.
     fn change_endpoint(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
         let (device, aliases) = (old.device.clone(), old.aliases.clone());
-        let other_keys = config::Port { device, aliases, ..new.clone() };
-        if other_keys != *old || !old.device.is_as_good_as(&new.device) {
+        let normalized_spec = config::Port { device, aliases, ..new.clone() };
+        if normalized_spec != *old || !old.device.is_as_good_as(&new.device) {
             return None;
         }
         if old == new {
@@ -248,7 +248,7 @@ impl Planner<'_> {
         for address in &endpoint.addresses {
             self.release(&spec.network, address.addr(), &spec.name);
         }
-        self.retire(endpoint.id);
+        self.retire_port(endpoint.id);
         self.plan.changes.push(Change::EndpointRemoved(endpoint));
         Some(())
     }
@@ -256,7 +256,7 @@ impl Planner<'_> {
     /// Plans a service's change. A full plan is needed if the service or its network is not in the
     /// model, if automatic published ports are involved, or if the network gains its first or loses
     /// its last published port.
-    fn step_service(
+    fn plan_service_step(
         &mut self,
         old: Option<&Arc<config::Service>>,
         new: Option<&Arc<config::Service>>,
@@ -297,7 +297,7 @@ impl Planner<'_> {
         }
         self.claim_vips(spec);
         self.allocate_vips(spec);
-        self.plan_service(Origin::of(spec), spec, old)
+        self.plan_service(Origin::of_service(spec), spec, old)
     }
 
     /// Marks an address as used by another host. It is an error if it is leased locally.
@@ -315,18 +315,18 @@ impl Planner<'_> {
         let (name, owner) = (&service.spec.network, service::lease_owner(&service.spec.name));
         let next = next.filter(|spec| spec.network == *name).zip(self.old.networks.get(name));
         for vip in BTreeSet::from_iter(service.vips.iter().copied()) {
-            let kept = self.addresses.entry(owner.clone()).or_default();
+            let kept_vips = self.leased_ips.entry(owner.clone()).or_default();
             if service.spec.host.is_some() {
                 self.next.ipam.move_elsewhere(name, vip, false);
             } else if !next
-                .is_some_and(|(spec, n)| service::keeps_address(spec, &n.spec, vip, kept))
+                .is_some_and(|(spec, n)| service::keeps_address(spec, &n.spec, vip, kept_vips))
             {
                 self.release(name, vip, &owner);
             }
         }
     }
 
-    fn retire(&mut self, port: PortId) {
+    fn retire_port(&mut self, port: PortId) {
         let result = self.next.ids.retire_port(port);
         self.plan.retired.ports.extend(result.is_ok().then_some(port));
     }

@@ -22,7 +22,7 @@ impl ReservedSpace {
     }
 
     /// Grows the file to its full size, as far as the disk allows.
-    pub(super) fn fill(&mut self) {
+    pub(super) fn preallocate(&mut self) {
         let Some(path) = self.path.as_ref().filter(|_| !self.is_allocated) else { return };
         let append = || {
             let mut file = OpenOptions::new().create(true).append(true).open(path)?;

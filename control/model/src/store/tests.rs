@@ -137,7 +137,7 @@ fn flipped_bits_never_cause_a_partial_load() {
     let original = fs::read(&path).unwrap();
     let nonzero_offsets: Vec<usize> =
         (0..original.len()).filter(|&offset| original[offset] != 0).collect();
-    let mut rejections = 0;
+    let mut rejection_count = 0;
     for &offset in nonzero_offsets.iter().step_by(nonzero_offsets.len().div_ceil(67)) {
         let mut damaged = original.clone();
         damaged[offset] ^= 0x40;
@@ -146,11 +146,11 @@ fn flipped_bits_never_cause_a_partial_load() {
             Ok(state) => assert_eq!(state.leases.len(), leases.len(), "byte {offset}"),
             Err(error) => {
                 assert!(error.to_string().contains(FILE_NAME), "byte {offset}: {error}");
-                rejections += 1;
+                rejection_count += 1;
             }
         }
     }
-    assert!(rejections > 0);
+    assert!(rejection_count > 0);
 }
 
 /// The child process writes until it is killed. The parent kills children at different moments, and

@@ -77,12 +77,12 @@ mod tests {
 
     #[test]
     fn static_address_comes_from_the_source_with_highest_precedence() {
-        let variable =
+        let cni_args =
             "IgnoreUnknown=1;IP=10.66.0.3,fd00::3;MAC=02:00:00:00:00:03;K8S_POD_NAME=a=b";
         let subnets = ["10.66.0.0/24", "fd00::/64"].map(|net| net.parse().unwrap());
         let resolve = |config: Value| {
             let addresses =
-                StaticAddresses::of(&serde_json::from_value(config).unwrap(), variable, &subnets);
+                StaticAddresses::of(&serde_json::from_value(config).unwrap(), cni_args, &subnets);
             format!("{} {}", addresses.ips.join(" "), addresses.mac.unwrap())
         };
         assert_eq!(resolve(json!({ "args": 7 })), "10.66.0.3 fd00::3 02:00:00:00:00:03");

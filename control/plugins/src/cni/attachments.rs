@@ -33,7 +33,7 @@ pub(super) fn name(prefix: &str, container: &str, device: &str) -> String {
 
 impl Attachments {
     /// Connects to the daemon at `api`. Failure is temporary: the daemon may be starting.
-    pub(super) fn at(api: &Path) -> Result<Self> {
+    pub(super) fn connect(api: &Path) -> Result<Self> {
         let connect_error = |error| {
             let message =
                 format!("cannot connect to heddle at {}: {error}; is it running?", api.display());
@@ -80,7 +80,7 @@ impl Attachments {
 
     pub(super) fn publish(&self, network: &str, name: &str, ports: Vec<HostPort>) -> Result<()> {
         self.call(async |api| {
-            if !ports.is_empty() && publish::is_ignored(api.network(network).await?, name) {
+            if !ports.is_empty() && publish::warn_if_ignored(api.network(network).await?, name) {
                 return Ok(());
             }
             for (index, port) in ports.into_iter().enumerate() {
@@ -101,14 +101,14 @@ impl Attachments {
     /// Removes the endpoints with this name prefix whose namespaces are gone: runtimes send no teardown for containers lost in a reboot.
     pub(super) fn remove_stale(&self, prefix: &str) -> Result<()> {
         let ports = self.call(AsyncClient::ports)?;
-        let is_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
-        let ports = ports.iter().filter(|port| port.netns.as_deref().is_some_and(is_gone));
+        let is_netns_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
+        let ports = ports.iter().filter(|port| port.netns.as_deref().is_some_and(is_netns_gone));
         let mut stale_ports = ports.filter(|port| port.name.starts_with(prefix));
         stale_ports.try_for_each(|port| self.detach(&port.name))
     }
 
     /// Fails, with the daemon's reason, unless the switch is forwarding the endpoint's frames.
-    pub(super) fn check(&self, name: &str) -> Result<()> {
+    pub(super) fn check_endpoint(&self, name: &str) -> Result<()> {
         let ports = self.call(AsyncClient::ports)?;
         let message = match ports.into_iter().find(|port| port.name == name) {
             Some(port) if port.state == PortState::Serving => return Ok(()),
@@ -141,7 +141,7 @@ pub(super) fn ports_to_publish<'m>(
     let mut mappings = publish::Mappings::default();
     for (protocol, address, ports, count) in runtime_mappings {
         let protocol = if protocol.is_empty() { "tcp" } else { protocol };
-        let address = publish::address(address).map_err(syntax_error)?;
+        let address = publish::parse_host_ip(address).map_err(syntax_error)?;
         mappings.add(&protocol.to_ascii_lowercase(), address, ports, count);
     }
     mappings.coalesce().map_err(syntax_error)

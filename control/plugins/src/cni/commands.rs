@@ -24,18 +24,18 @@ pub(super) fn add(request: &Request) -> Result<Value> {
             format!("CNI_IFNAME is `{}`, which already exists in the container", sandbox.device);
         return Err(Code::InvalidEnvironment.error(message));
     }
-    let client = Attachments::at(&request.api)?;
+    let client = Attachments::connect(&request.api)?;
     let allocation = if request.uses_dhcp() { IpamResult::default() } else { ipam::add(request)? };
     attach(request, &client, &sandbox, allocation).inspect_err(|_| {
-        _ = ipam::delegate(request, "DEL");
-        _ = request.endpoint().and_then(|name| client.detach(&name));
+        _ = ipam::run_plugin(request, "DEL");
+        _ = request.endpoint_name().and_then(|name| client.detach(&name));
     })
 }
 
 /// DEL: removes whatever remains of an attachment.
 pub(super) fn delete(request: &Request) -> Result<()> {
-    let (client, name) = (Attachments::at(&request.api)?, request.endpoint()?);
-    let release = || ipam::delegate(request, "DEL").map(drop);
+    let (client, name) = (Attachments::connect(&request.api)?, request.endpoint_name()?);
+    let release = || ipam::run_plugin(request, "DEL").map(drop);
     if request.uses_dhcp() {
         // The DHCP release is sent through the container's device, so it must precede the device's removal.
         return release().and(client.detach(&name));
@@ -48,7 +48,7 @@ pub(super) fn check(request: &Request) -> Result<()> {
     let sandbox = sandbox(request)?;
     let result = request.config.prev_result.as_ref();
     let result = result.ok_or_else(|| Code::InvalidConfig.error("prevResult is missing"))?;
-    Attachments::at(&request.api)?.check(&request.endpoint()?)?;
+    Attachments::connect(&request.api)?.check_endpoint(&request.endpoint_name()?)?;
     let device = &sandbox.device;
     let no_device = || Code::Heddle.error(format!("the container has no device `{device}`"));
     let addresses = sandbox.addresses()?.ok_or_else(no_device)?;
@@ -60,16 +60,16 @@ pub(super) fn check(request: &Request) -> Result<()> {
     // Only destinations are compared: other plug-ins may have changed the next hops.
     let routes = sandbox.with_device(|netlink, _| netlink.destinations())?.unwrap_or_default();
     let has_route = |dst: &IpNet| routes.contains(&(dst.network(), dst.prefix_len()));
-    if let Some(lost) = destinations(result).find(|dst| !has_route(dst)) {
+    if let Some(lost) = route_destinations(result).find(|dst| !has_route(dst)) {
         let message = format!("the container has lost its route to {lost}");
         return Err(Code::Heddle.error(message));
     }
-    ipam::delegate(request, "CHECK").map(drop)
+    ipam::run_plugin(request, "CHECK").map(drop)
 }
 
 /// GC: removes the endpoints that are not valid attachments, and continues after errors.
 pub(super) fn garbage_collect(request: &Request) -> Result<()> {
-    let client = Attachments::at(&request.api)?;
+    let client = Attachments::connect(&request.api)?;
     let network = client.call(async |api| api.network(&request.config.name).await)?;
     let mut names = network.unwrap_or_default().endpoints;
     names.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
@@ -86,7 +86,7 @@ pub(super) fn garbage_collect(request: &Request) -> Result<()> {
         }
     }
     let results = names.iter().map(|name| client.detach(name));
-    let results = results.chain([ipam::delegate(request, "GC").map(drop)]);
+    let results = results.chain([ipam::run_plugin(request, "GC").map(drop)]);
     let errors: Vec<_> = results.filter_map(Result::err).collect();
     if errors.is_empty() {
         return Ok(());
@@ -97,12 +97,12 @@ pub(super) fn garbage_collect(request: &Request) -> Result<()> {
 
 /// STATUS: fails if ADD cannot currently succeed.
 pub(super) fn status(request: &Request) -> Result<()> {
-    Attachments::at(&request.api).map_err(|error| error.with_code(Code::NotAvailable))?;
-    ipam::delegate(request, "STATUS").map(drop)
+    Attachments::connect(&request.api).map_err(|error| error.with_code(Code::NotAvailable))?;
+    ipam::run_plugin(request, "STATUS").map(drop)
 }
 
 fn sandbox(request: &Request) -> Result<Sandbox> {
-    Ok(Sandbox::new(request.variable("CNI_NETNS")?, request.variable("CNI_IFNAME")?))
+    Ok(Sandbox::new(request.env_var("CNI_NETNS")?, request.env_var("CNI_IFNAME")?))
 }
 
 /// The addresses that a CNI result lists for the container's device.
@@ -128,18 +128,19 @@ fn attach(
         attachments::ports_to_publish(mappings.map(|port| {
             (&*port.protocol, &*port.host_ip, (port.host_port, port.container_port), 1)
         }))?;
-    let (keys, required) = (network(request, &allocation), security_keys(request.network()));
+    let (keys, required) =
+        (network_keys(request, &allocation), security_keys(request.network_keys()));
     let network = client.network(&request.config.name, &keys, &required)?;
-    let arguments = request.variable("CNI_ARGS").unwrap_or_default();
+    let arguments = request.env_var("CNI_ARGS").unwrap_or_default();
     let static_addresses = StaticAddresses::of(&request.config, &arguments, &network.subnets);
-    let addresses: Vec<String> = match request.ipam() {
+    let addresses: Vec<String> = match request.ipam_plugin() {
         Some(_) => allocation.ips.iter().map(|ip| ip.address.to_string()).collect(),
         None => static_addresses.ips,
     };
     let argument = |key| arguments.split(';').find_map(|pair| pair.strip_prefix(key));
     let pod = argument("K8S_POD_NAMESPACE=").zip(argument("K8S_POD_NAME="));
     let pod = pod.and_then(|(namespace, name)| pod_alias(namespace, name));
-    let name = request.endpoint()?;
+    let name = request.endpoint_name()?;
     let spec = EndpointSpec {
         name: &name,
         network: &request.config.name,
@@ -170,13 +171,13 @@ fn attach(
         .result(request, Interface { name, sandbox: netns, mac: None, mtu: mtu.map(u64::from) }))
 }
 
-fn destinations(result: &Keys) -> impl Iterator<Item = IpNet> {
+fn route_destinations(result: &Keys) -> impl Iterator<Item = IpNet> {
     entries::<Route>(result, "routes").into_iter().flatten().map(|route| route.dst)
 }
 
 /// The settings for creating the network. Subnets and gateways default to those of the IPAM result.
-pub(super) fn network(request: &Request, allocation: &IpamResult) -> Keys {
-    let mut network = request.network();
+pub(super) fn network_keys(request: &Request, allocation: &IpamResult) -> Keys {
+    let mut network = request.network_keys();
     attachments::set_subnets(&mut network, &allocation.ips);
     network
 }

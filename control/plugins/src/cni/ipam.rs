@@ -46,7 +46,7 @@ struct Failure {
 
 /// Runs the IPAM plug-in's ADD to allocate addresses. If that fails, runs its DEL to release any partial allocation.
 pub(super) fn add(request: &Request) -> Result<IpamResult> {
-    let output = delegate(request, "ADD").inspect_err(|_| _ = delegate(request, "DEL"))?;
+    let output = run_plugin(request, "ADD").inspect_err(|_| _ = run_plugin(request, "DEL"))?;
     if output.is_null() {
         return Ok(IpamResult::default());
     }
@@ -55,14 +55,14 @@ pub(super) fn add(request: &Request) -> Result<IpamResult> {
 }
 
 /// Runs the configured IPAM plug-in, if there is one, and returns its output.
-pub(super) fn delegate(request: &Request, command: &str) -> Result<Value> {
-    let Some(plugin) = request.ipam() else { return Ok(Value::Null) };
+pub(super) fn run_plugin(request: &Request, command: &str) -> Result<Value> {
+    let Some(plugin) = request.ipam_plugin() else { return Ok(Value::Null) };
     let io_error = |error| Code::Io.error(format!("cannot run IPAM plug-in `{plugin}`: {error}"));
-    let mut process = Command::new(find_plugin(plugin, &request.variable("CNI_PATH")?)?);
+    let mut process = Command::new(find_plugin(plugin, &request.env_var("CNI_PATH")?)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = process.spawn().map_err(io_error)?;
     // Ignore write errors: an IPAM plug-in that does not read its configuration may have exited already.
-    _ = process.stdin.take().map(|mut input| input.write_all(request.text.as_bytes()));
+    _ = process.stdin.take().map(|mut input| input.write_all(request.config_text.as_bytes()));
     let mut stdout = Vec::new();
     let output =
         process.stdout.take().map(|output| output.take(MAX_INPUT_BYTES).read_to_end(&mut stdout));
@@ -75,7 +75,7 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value> {
     let Failure { code, msg } = Failure::deserialize(stdout).unwrap_or_default();
     let reason = msg.as_deref().unwrap_or("no error message");
     let message = format!("IPAM plug-in `{plugin}` failed on {command}: {reason}");
-    Err(CniError::delegated(code, message))
+    Err(CniError::from_ipam(code, message))
 }
 
 fn find_plugin(plugin: &str, path: &str) -> Result<PathBuf> {

@@ -38,7 +38,7 @@ pub type Reply = Result<Value, Value>;
 /// names another socket.
 pub fn run(api: &Path) -> Reply {
     let text = input();
-    let version = version(text.as_deref().unwrap_or_default());
+    let version = reply_version(text.as_deref().unwrap_or_default());
     text.and_then(|text| dispatch(api, &text)).map_err(|error| error.to_json(&version))
 }
 
@@ -60,10 +60,10 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     request.reject_unknown()?;
     arguments::StaticAddresses::of(&request.config, "", &[]);
     let ipam = ipam::IpamResult::default();
-    let network = client::objects::Network::from_keys(commands::network(&request, &ipam));
-    let attached =
+    let network = client::objects::Network::from_keys(commands::network_keys(&request, &ipam));
+    let settings =
         result::ContainerSettings::new(&Default::default(), &network.unwrap_or_default(), &ipam);
-    attached.result(&request, result::Interface::default());
+    settings.result(&request, result::Interface::default());
     Ok(())
 }
 
@@ -74,12 +74,12 @@ pub(crate) fn fuzz(command: &str, [api, netns]: [&Path; 2], text: &str) -> crate
 
     let netns = netns.to_string_lossy();
     let variables = [("CNI_CONTAINERID", "one"), ("CNI_IFNAME", "eth0"), ("CNI_NETNS", &netns)];
-    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    let request = Request { api: api.to_owned(), variables, ..Request::read(api, text)? };
+    let env_vars = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let request = Request { api: api.to_owned(), env_vars, ..Request::read(api, text)? };
     execute(command, &request)?;
     Ok(match command {
-        "ADD" | "CHECK" => Effect::Attached(request.endpoint()?),
-        "DEL" => Effect::Detached(request.endpoint()?),
+        "ADD" | "CHECK" => Effect::Attached(request.endpoint_name()?),
+        "DEL" => Effect::Detached(request.endpoint_name()?),
         _ => Effect::Other,
     })
 }
@@ -88,7 +88,7 @@ fn dispatch(api: &Path, text: &str) -> Result<Value> {
     let command = env::var(COMMAND).ok().filter(|command| !command.is_empty());
     let command = command.ok_or_else(|| request::missing_variable_error(COMMAND))?;
     if command == "VERSION" {
-        return Ok(json!({ "cniVersion": version(text), "supportedVersions": VERSIONS }));
+        return Ok(json!({ "cniVersion": reply_version(text), "supportedVersions": VERSIONS }));
     }
     request::check_variables(&command)?;
     execute(&command, &Request::read(api, text)?)
@@ -109,7 +109,7 @@ fn execute(command: &str, request: &Request) -> Result<Value> {
 }
 
 /// The CNI version of the reply: the `cniVersion` of the configuration `text`, or else the newest supported version.
-fn version(text: &str) -> String {
+fn reply_version(text: &str) -> String {
     let config = serde_json::from_str::<Value>(text).unwrap_or_default();
     config["cniVersion"].as_str().unwrap_or(VERSIONS[VERSIONS.len() - 1]).to_owned()
 }

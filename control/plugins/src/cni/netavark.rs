@@ -131,8 +131,8 @@ fn read<T: DeserializeOwned>(text: &str) -> Result<T> {
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let container: Container = read(text)?;
-    container.network.requested(Path::new("/"))?;
-    container.ports()?;
+    container.network.requested_config(Path::new("/"))?;
+    container.host_ports()?;
     Ok(())
 }
 
@@ -145,22 +145,22 @@ pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crat
     container.network.options.iter_mut().for_each(|options| _ = options.remove("api"));
     if is_setup {
         setup(api, &netns.to_string_lossy(), &container)?;
-        return Ok(Effect::Attached(container.endpoint()));
+        return Ok(Effect::Attached(container.endpoint_name()));
     }
     teardown(api, &container)?;
-    Ok(Effect::Detached(container.endpoint()))
+    Ok(Effect::Detached(container.endpoint_name()))
 }
 
 /// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and
 /// DNS.
 fn create(api: &Path, mut network: Value) -> Result<Value> {
     let spec = Network::deserialize(&network).map_err(|error| Code::Decode.error(error))?;
-    let (api, requested_keys) = spec.requested(api)?;
-    let client = Attachments::at(&api)?;
+    let (api, requested_keys) = spec.requested_config(api)?;
+    let client = Attachments::connect(&api)?;
     networks::prune_conflicts(&client, &spec.name, &spec.prefixes())?;
     let mut keys = with_default_driver(requested_keys.clone());
-    let exists = client.call(async |api| api.network(name(&keys)).await)?.is_some();
-    if !exists && spec.wants_addresses() && is_local(&keys) && !keys.contains_key("subnets") {
+    let exists = client.call(async |api| api.network(network_name(&keys)).await)?.is_some();
+    if !exists && spec.wants_addresses() && is_host_local(&keys) && !keys.contains_key("subnets") {
         keys.insert("subnets".to_owned(), json!([networks::free_subnet(&client)?]));
     }
     let find_or_create =
@@ -184,7 +184,7 @@ fn create(api: &Path, mut network: Value) -> Result<Value> {
         );
     }
     network["ipv6_enabled"] = has_ipv6.into();
-    let subnets = result::ips(&actual_network.subnets, &actual_network).into_iter();
+    let subnets = result::with_gateways(&actual_network.subnets, &actual_network).into_iter();
     let subnets = subnets.map(|ip| json!({ "subnet": ip.address, "gateway": ip.gateway }));
     network["subnets"] = subnets.collect();
     network["ipam_options"] = json!({ "driver": "none" });
@@ -194,16 +194,16 @@ fn create(api: &Path, mut network: Value) -> Result<Value> {
 
 fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let options = &container.network_options;
-    let (api, requested_keys) = container.network.requested(api)?;
-    let client = Attachments::at(&api)?;
+    let (api, requested_keys) = container.network.requested_config(api)?;
+    let client = Attachments::connect(&api)?;
     let keys = with_default_driver(requested_keys.clone());
     let required = security_keys(requested_keys.clone());
     let network = networks::find_or_create(&client, &container.network.name, &keys, &required)?;
     client.remove_stale(PODMAN_PREFIX)?;
-    let host_ports = container.ports()?;
+    let host_ports = container.host_ports()?;
     // Remove duplicates: `podman network reload` lists the addresses of `--ip` twice.
     let addresses = BTreeSet::from_iter(options.static_ips.iter().flatten());
-    let name = container.endpoint();
+    let name = container.endpoint_name();
     let spec = EndpointSpec {
         name: &name,
         network: &network.name,
@@ -236,9 +236,9 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
 }
 
 fn teardown(api: &Path, container: &Container) -> Result<Value> {
-    let (api, _) = container.network.requested(api)?;
-    let (client, name) = (Attachments::at(&api)?, container.endpoint());
-    let host_ports = container.ports().unwrap_or_default();
+    let (api, _) = container.network.requested_config(api)?;
+    let (client, name) = (Attachments::connect(&api)?, container.endpoint_name());
+    let host_ports = container.host_ports().unwrap_or_default();
     let netns = if host_ports.is_empty() { None } else { ports::netns_of(&client, &name)? };
     client.detach(&name)?;
     if let Some(Err(error)) = netns.map(|netns| ports::publish(&client, &netns, host_ports)) {
@@ -260,18 +260,18 @@ fn search_domains() -> Vec<String> {
 impl Container {
     /// The container's DNS names, starting with the name of the container or pod.
     fn aliases(&self) -> Vec<&str> {
-        let mut others = BTreeSet::from_iter(self.network_options.aliases.iter().flatten());
-        others.remove(&self.container_name);
+        let mut other_aliases = BTreeSet::from_iter(self.network_options.aliases.iter().flatten());
+        other_aliases.remove(&self.container_name);
         let name = Some(&self.container_name).filter(|name| is_name(name));
-        name.into_iter().chain(others).map(String::as_str).collect()
+        name.into_iter().chain(other_aliases).map(String::as_str).collect()
     }
 
-    fn endpoint(&self) -> String {
+    fn endpoint_name(&self) -> String {
         let prefix = PODMAN_PREFIX.trim_end_matches('-');
         attachments::name(prefix, &self.container_id, &self.network_options.interface_name)
     }
 
-    fn ports(&self) -> Result<Vec<HostPort>> {
+    fn host_ports(&self) -> Result<Vec<HostPort>> {
         let mappings = self.port_mappings.iter().flatten();
         let host_ports = attachments::ports_to_publish(mappings.flat_map(|mapping| {
             let ports = (mapping.host_port, mapping.container_port);
@@ -302,7 +302,7 @@ impl Network {
     fn with_ipv6_subnet(&self, keys: &Keys) -> Option<Keys> {
         let subnets = keys.get("subnets").map(Vec::<IpNet>::deserialize);
         let mut subnets = subnets.transpose().ok()?.unwrap_or_default();
-        if !self.ipv6_enabled || !is_local(keys) || has_ipv6(&subnets) {
+        if !self.ipv6_enabled || !is_host_local(keys) || has_ipv6(&subnets) {
             return None;
         }
         subnets.push(self.unique_local_subnet());
@@ -321,7 +321,7 @@ impl Network {
     }
 
     /// Returns the API socket's path, and the `[[network]]` settings that Podman's network options request.
-    fn requested(&self, api: &Path) -> Result<(PathBuf, Keys)> {
+    fn requested_config(&self, api: &Path) -> Result<(PathBuf, Keys)> {
         let subnets = || self.subnets.iter().flatten();
         if subnets().any(|subnet| subnet.lease_range.is_some()) {
             let message = "lease ranges are not supported; use `-o ip_range=10.66.0.64/26`";
@@ -344,7 +344,7 @@ impl Network {
 }
 
 /// Whether a network exists only on this host. The subnets of any other network must match those of a LAN or of other hosts.
-fn is_local(keys: &Keys) -> bool {
+fn is_host_local(keys: &Keys) -> bool {
     keys["driver"] == "bridge" && !keys.contains_key("parent")
 }
 
@@ -358,6 +358,6 @@ fn with_default_driver(mut requested: Keys) -> Keys {
 }
 
 /// The name of heddle's network, which `-o name=` may override.
-fn name(keys: &Keys) -> &str {
+fn network_name(keys: &Keys) -> &str {
     keys.get("name").and_then(Value::as_str).unwrap_or_default()
 }

@@ -22,10 +22,10 @@ pub(super) const VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
 pub(super) struct Request {
     pub(super) api: PathBuf,
     /// The configuration text, for the IPAM plug-in.
-    pub(super) text: String,
+    pub(super) config_text: String,
     pub(super) config: Config,
     /// The environment variables that are not empty.
-    pub(super) variables: BTreeMap<String, String>,
+    pub(super) env_vars: BTreeMap<String, String>,
 }
 
 /// The network configuration. Keys that CNI does not define are those of `[[network]]`.
@@ -164,21 +164,21 @@ impl Request {
         let variables = variables.filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        Ok(Self { api, text: text.to_owned(), config, variables: variables.collect() })
+        Ok(Self { api, config_text: text.to_owned(), config, env_vars: variables.collect() })
     }
 
     /// A required environment variable.
-    pub(super) fn variable(&self, name: &str) -> Result<String> {
-        self.variables.get(name).cloned().ok_or_else(|| missing_variable_error(name))
+    pub(super) fn env_var(&self, name: &str) -> Result<String> {
+        self.env_vars.get(name).cloned().ok_or_else(|| missing_variable_error(name))
     }
 
-    pub(super) fn endpoint(&self) -> Result<String> {
-        let (container, device) = (self.variable("CNI_CONTAINERID")?, self.variable("CNI_IFNAME")?);
+    pub(super) fn endpoint_name(&self) -> Result<String> {
+        let (container, device) = (self.env_var("CNI_CONTAINERID")?, self.env_var("CNI_IFNAME")?);
         Ok(attachments::name(NAME_PREFIX, &container, &device))
     }
 
     pub(super) fn reject_unknown(&self) -> Result<()> {
-        let network = self.network();
+        let network = self.network_keys();
         if let Some((key, value)) = network.iter().find(|(key, _)| !NETWORK.has(key)) {
             let suggestion = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
             let suggestion = suggestion.unwrap_or_default();
@@ -186,23 +186,23 @@ impl Request {
             return Err(Code::UnsupportedField.error(message));
         }
         // `ipRanges` is accepted if there is an IPAM plug-in to handle it.
-        let is_delegated = |key: &str| key == "ipRanges" && self.ipam().is_some();
+        let is_delegated = |key: &str| key == "ipRanges" && self.ipam_plugin().is_some();
         let mut unknown = self.config.runtime_config.others.iter();
-        let unknown = unknown.find(|(key, value)| !value.is_null() && !is_delegated(key));
-        let Some((key, value)) = unknown else { return Ok(()) };
+        let unknown_arg = unknown.find(|(key, value)| !value.is_null() && !is_delegated(key));
+        let Some((key, value)) = unknown_arg else { return Ok(()) };
         let capabilities = "portMappings, ips, mac, aliases, dns and bandwidth";
         let message =
             format!("unsupported capability `{key}` with value {value}; supported: {capabilities}");
         Err(Code::UnsupportedField.error(message))
     }
 
-    pub(super) fn ipam(&self) -> Option<&str> {
+    pub(super) fn ipam_plugin(&self) -> Option<&str> {
         Some(&*self.config.ipam.plugin).filter(|plugin| !plugin.is_empty())
     }
 
     /// Whether the IPAM plug-in is `dhcp`, which needs the container's device to exist before it runs.
     pub(super) fn uses_dhcp(&self) -> bool {
-        self.ipam() == Some("dhcp")
+        self.ipam_plugin() == Some("dhcp")
     }
 
     /// The endpoint names for the attachments that the runtime lists as still valid in a GC request; `None` if it sent no list.
@@ -218,7 +218,7 @@ impl Request {
     }
 
     /// The network's keys, as a request body for the API.
-    pub(super) fn network(&self) -> Map<String, Value> {
+    pub(super) fn network_keys(&self) -> Map<String, Value> {
         let mut network = self.config.others.clone();
         network
             .retain(|key, _| !IGNORED_KEYS.contains(&&**key) && !key.starts_with(RUNTIME_PREFIX));
@@ -293,7 +293,7 @@ mod tests {
         let request = read(json!({ "api": "/other.sock", "driver": "overlay" })).unwrap();
         assert_eq!(request.api, Path::new("/other.sock"));
         let network = json!({ "name": "pods", "driver": "overlay", "vni": 67 });
-        assert_eq!(Value::Object(request.network()), network);
+        assert_eq!(Value::Object(request.network_keys()), network);
         let endpoints = request.valid_endpoints();
         assert_eq!(endpoints, Ok(Some(BTreeSet::new())), "null differs from a missing key");
         assert_eq!(request.reject_unknown(), Ok(()));
@@ -333,7 +333,7 @@ mod tests {
         assert!(error.to_string().contains("`ipRanges`"), "{error:?}");
         let with_ipam = json!({ "runtimeConfig": ranges, "ipam": { "type": "host-local" } });
         let with_ipam = read(with_ipam).unwrap();
-        assert_eq!(with_ipam.ipam(), Some("host-local"));
+        assert_eq!(with_ipam.ipam_plugin(), Some("host-local"));
         assert_eq!(with_ipam.reject_unknown(), Ok(()));
     }
 }

@@ -57,20 +57,21 @@ pub(super) struct ContainerSettings {
 impl ContainerSettings {
     /// Combines an endpoint, its network and the IPAM plug-in's result.
     pub(super) fn new(endpoint: &Endpoint, network: &Network, ipam: &IpamResult) -> Self {
-        let hops = network.next_hops();
+        let next_hops = network.next_hops();
         let next_hop = |dst: IpNet| {
-            hops.iter().find(|next_hop| next_hop.is_ipv4() == dst.addr().is_ipv4()).copied()
+            next_hops.iter().find(|next_hop| next_hop.is_ipv4() == dst.addr().is_ipv4()).copied()
         };
         let default_prefixes = [Ipv4Net::default().into(), Ipv6Net::default().into()].into_iter();
         let defaults = default_prefixes.filter(|_| !network.internal);
-        let defaults = defaults.filter_map(|dst| Some(Route { dst, gw: Some(next_hop(dst)?) }));
+        let default_routes =
+            defaults.filter_map(|dst| Some(Route { dst, gw: Some(next_hop(dst)?) }));
         let ipam_routes = ipam.routes.iter().filter(|route| route.dst.prefix_len() > 0);
         let ipam_routes = ipam_routes
             .map(|route| Route { gw: route.gw.or_else(|| next_hop(route.dst)), ..*route });
         Self {
             mac: endpoint.mac.clone(),
-            ips: ips(&endpoint.address, network),
-            routes: defaults.chain(ipam_routes).collect(),
+            ips: with_gateways(&endpoint.address, network),
+            routes: default_routes.chain(ipam_routes).collect(),
             gateways: network.gateways(),
             dns: ipam.dns.clone(),
         }
@@ -112,10 +113,10 @@ impl ContainerSettings {
 }
 
 /// Pairs each address or prefix with its default gateway.
-pub(super) fn ips(addresses: &[IpNet], network: &Network) -> Vec<Ip> {
-    let hops = network.next_hops();
+pub(super) fn with_gateways(addresses: &[IpNet], network: &Network) -> Vec<Ip> {
+    let next_hops = network.next_hops();
     let ip = |address: IpNet| {
-        let gateway = hops.iter().find(|next_hop| address.contains(*next_hop)).copied();
+        let gateway = next_hops.iter().find(|next_hop| address.contains(*next_hop)).copied();
         Ip { address, gateway }
     };
     addresses.iter().copied().map(ip).collect()
@@ -143,7 +144,7 @@ mod tests {
             "internal": false,
         });
         let endpoint = json!({ "mac": "02:42:0a:42:00:02", "address": ["10.66.0.2/24"] });
-        let previous = json!({
+        let prev_result = json!({
             "interfaces": [{ "name": "lo", "sandbox": "/ns" }],
             "ips": [{ "address": "127.0.0.1/8", "interface": 0 }],
             "dns": {},
@@ -152,25 +153,25 @@ mod tests {
             "cniVersion": "0.4.0",
             "name": "pods",
             "dns": { "domain": "example.org" },
-            "prevResult": previous,
+            "prevResult": prev_result,
         });
         let request = Request::read(Path::new("/"), &config.to_string()).unwrap();
         let network = Network::deserialize(network).unwrap();
         let endpoint = Endpoint::deserialize(endpoint).unwrap();
         let device =
             Interface { name: "eth0".into(), sandbox: "/ns".into(), ..Interface::default() };
-        let attached = ContainerSettings::new(&endpoint, &network, &IpamResult::default());
+        let settings = ContainerSettings::new(&endpoint, &network, &IpamResult::default());
         let eth0 = json!({ "name": "eth0", "mac": "02:42:0a:42:00:02", "sandbox": "/ns" });
         let ip = json!({
             "version": "4", "address": "10.66.0.2/24", "gateway": "10.66.0.9", "interface": 1,
         });
         let expected = json!({
             "cniVersion": "0.4.0",
-            "interfaces": [previous["interfaces"][0], eth0],
-            "ips": [previous["ips"][0], ip],
+            "interfaces": [prev_result["interfaces"][0], eth0],
+            "ips": [prev_result["ips"][0], ip],
             "routes": [{ "dst": "0.0.0.0/0", "gw": "10.66.0.9" }],
             "dns": { "domain": "example.org", "nameservers": ["10.66.0.1"] },
         });
-        assert_eq!(attached.result(&request, device), expected);
+        assert_eq!(settings.result(&request, device), expected);
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct StaticRoute {
 pub(super) fn install(sandbox: &Sandbox, routes: &[StaticRoute]) {
     let mut routes: Vec<_> = routes.iter().collect();
     routes.sort_by_key(|route| Reverse(route.metric));
-    for route in routes.into_iter().filter_map(StaticRoute::supported) {
+    for route in routes.into_iter().filter_map(StaticRoute::to_route) {
         if let Err(error) = sandbox.add_routes(&[route]) {
             tracing::warn!(%error, "ignoring the route to {}", route.dst);
         }
@@ -29,7 +29,7 @@ pub(super) fn install(sandbox: &Sandbox, routes: &[StaticRoute]) {
 
 impl StaticRoute {
     /// The route to install, with a warning if it differs from the requested one.
-    fn supported(&self) -> Option<Route> {
+    fn to_route(&self) -> Option<Route> {
         let Self { destination, gateway, metric } = *self;
         if gateway.is_none() {
             tracing::warn!("ignoring the route to {destination}: it has no gateway");

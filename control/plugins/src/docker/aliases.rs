@@ -23,7 +23,7 @@ const MAX_LABELS: usize = 256;
 /// The names of the running containers of the engine at `socket`, by heddle's names for their
 /// endpoints. Empty if the engine does not answer within three seconds.
 pub async fn container_names(socket: &Path) -> HashMap<String, String> {
-    let (engine, filters) = (Engine::at(socket), json!({}));
+    let (engine, filters) = (Engine::new(socket), json!({}));
     let containers = with_timeout(Duration::from_secs(3), engine.containers(&filters)).await;
     let mut names = HashMap::new();
     for container in containers.unwrap_or_default() {
@@ -97,6 +97,6 @@ fn aliases(container: &ContainerDetails, endpoint: &ContainerEndpoint) -> Vec<St
     let labels = container.config.labels.iter().flatten().take(MAX_LABELS);
     let aliases =
         names.map(str::to_owned).chain(labels.map(|(key, value)| label_alias(key, value)));
-    let mut seen = BTreeSet::new();
-    aliases.filter(|alias| config::is_name(alias) && seen.insert(alias.clone())).collect()
+    let mut seen_aliases = BTreeSet::new();
+    aliases.filter(|alias| config::is_name(alias) && seen_aliases.insert(alias.clone())).collect()
 }

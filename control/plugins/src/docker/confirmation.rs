@@ -32,7 +32,7 @@ impl Driver {
     pub(super) async fn confirm_networks(&self) {
         let mut interval = MIN_RETRY_INTERVAL;
         loop {
-            let ids = self.state.unconfirmed();
+            let ids = self.state.unconfirmed_ids();
             for id in &ids {
                 if let Err(error) = self.confirm(id, false).await {
                     tracing::debug!(id, %error, "cannot confirm a Docker network; retrying");
@@ -69,21 +69,21 @@ impl Driver {
     /// Asks Docker Engine about an unconfirmed network, and then keeps, shares or removes it. Without a
     /// conclusive answer the network stays unconfirmed, unless an endpoint needs it now (`is_needed`).
     async fn confirm(&self, id: &str, is_needed: bool) -> Result<()> {
-        let unconfirmed = || self.state.find(id).filter(|entry| entry.is_unconfirmed);
-        let Some(engine) = self.engine.get().filter(|_| unconfirmed().is_some()) else {
+        let pending_entry = || self.state.find(id).filter(|entry| entry.is_unconfirmed);
+        let Some(engine) = self.engine.get().filter(|_| pending_entry().is_some()) else {
             return Ok(());
         };
         // Read the age before the query: "not found" is conclusive only if the Docker Engine that created the network had exited by then.
         let age = self.creation_times.borrow().get(id).map(|time| time.elapsed());
         let lookup_result = with_timeout(QUERY_TIMEOUT, engine.network(id)).await;
         let _guard = self.network_lock.write().await;
-        let Some(entry) = unconfirmed() else { return Ok(()) };
+        let Some(entry) = pending_entry() else { return Ok(()) };
         let entry = match lookup_result {
-            Ok(Some(network)) => self.share(entry, &network).await?,
+            Ok(Some(network)) => self.share_overlay(entry, &network).await?,
             _ if is_needed || age.is_some_and(|age| age > STORE_TIMEOUT) => {
                 Entry { shared_keys: None, ..entry }
             }
-            Ok(None) if age.is_none() => return self.remove_unknown(id, entry).await,
+            Ok(None) if age.is_none() => return self.remove_unfinished(id, entry).await,
             _ => return Ok(()),
         };
         self.creation_times.borrow_mut().remove(id);
@@ -93,10 +93,10 @@ impl Driver {
 
     /// Replaces a new overlay by a cluster-wide one, whose name every host derives from the Docker name and settings.
     /// That requires `--ip-range`: without it, the hosts' Docker Engines would assign the same addresses.
-    async fn share(&self, entry: Entry, network: &NetworkDetails) -> Result<Entry> {
+    async fn share_overlay(&self, entry: Entry, network: &NetworkDetails) -> Result<Entry> {
         let Some(mut keys) = entry.shared_keys.clone() else { return Ok(entry) };
         let local_network = self.api().await.network(&entry.name).await?.unwrap_or_default();
-        if !network.has_ranges() || !local_network.endpoints.is_empty() {
+        if !network.has_ip_ranges() || !local_network.endpoints.is_empty() {
             return Ok(Entry { shared_keys: None, ..entry });
         }
         let name = shared_name(&network.name, &keys);
@@ -119,7 +119,7 @@ impl Driver {
         Ok(())
     }
 
-    async fn remove_unknown(&self, id: &str, entry: Entry) -> Result<()> {
+    async fn remove_unfinished(&self, id: &str, entry: Entry) -> Result<()> {
         let Entry { name, is_owned, .. } = &entry;
         let network = self.api().await.network(name).await?.unwrap_or_default();
         if !network.endpoints.is_empty() {

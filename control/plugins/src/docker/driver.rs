@@ -156,7 +156,7 @@ impl Driver {
         if let Some(subnet) = subnets.find(|subnet| ADDRESS_SPACES.contains(&&*subnet.space)) {
             return self.share_network(request, subnet.pool).await;
         }
-        let mut network = options::network(request)?;
+        let mut network = options::parse_network(request)?;
         if options::has_veths(request, true)? {
             prefer_offload(self.api().await, &mut network.keys).await?;
         }

@@ -33,7 +33,7 @@ impl Driver {
         let nets: Vec<IpNet> = nets.collect();
         self.prepare_network(&request.network).await?;
         self.recover_network(&request.network, &nets)?;
-        let entry = self.entry(request)?;
+        let entry = self.network_entry(request)?;
         let driver_options = request.options.as_ref().map(|options| &options.others);
         let aliases = driver_options.map(options::aliases).transpose()?.unwrap_or_default();
         let device = device_name(&request.endpoint);
@@ -52,7 +52,7 @@ impl Driver {
             Some(endpoint) => endpoint,
             None => self.create_replacing_orphans(&spec, &nets, &entry).await?,
         };
-        if let Some(ifname) = ifname::requested(request) {
+        if let Some(ifname) = ifname::requested_name(request) {
             self.ifnames.borrow_mut().insert(name, ifname);
         }
         // Docker rejects a reply that repeats a value from its request.
@@ -74,22 +74,22 @@ impl Driver {
         // Tell the daemon that the swarm assigns this network's addresses. An older daemon rejects this and reserves them in its cluster.
         let network = json!({ "name": entry.name });
         if self.scope == Scope::Swarm
-            && let Err(error) = swarm_api::report(self.api().await, "network", &network).await
+            && let Err(error) = swarm_api::put_swarm(self.api().await, "network", &network).await
         {
             tracing::debug!(%error, "cannot report a swarm network");
         }
-        let is_exclusive = entry.is_owned && self.state.docker_ids_using(&entry.name).is_empty();
+        let is_sole_user = entry.is_owned && self.state.docker_ids_using(&entry.name).is_empty();
         let error = match self.api().await.create_endpoint(spec).await {
             Ok(endpoint) => return Ok(endpoint),
             Err(error) => error,
         };
         let is_orphan = |port: &Port| {
             let is_in_use =
-                !is_exclusive && port.state == PortState::Serving && !is_unattached(port);
-            let conflicts = port.addresses.iter().any(|net| nets.contains(net));
+                !is_sole_user && port.state == PortState::Serving && !is_unattached(port);
+            let has_conflict = port.addresses.iter().any(|net| nets.contains(net));
             port.name.starts_with(NAME_PREFIX)
                 && port.network == spec.network
-                && conflicts
+                && has_conflict
                 && !is_in_use
         };
         let mut orphans = self.api().await.ports().await?;
@@ -111,14 +111,14 @@ impl Driver {
 
     /// Returns the device that Docker moves into the container, and its default gateways.
     pub(super) async fn join(&self, request: &EndpointRequest) -> Result<JoinReply> {
-        let Entry { name, device_prefix, .. } = self.entry(request)?;
+        let Entry { name, device_prefix, .. } = self.network_entry(request)?;
         let network = self.api().await.network(&name).await?;
         let network = network.ok_or(DriverError::NetworkGone(name))?;
         // Records the container's namespace, so that a restarted daemon finds the device. The namespace may not exist yet.
         let name = object_name(&request.endpoint);
         let endpoint = self.api().await.set_endpoint_netns(&name, &request.sandbox).await?;
-        let mut hops = network.next_hops();
-        hops.retain(|hop| {
+        let mut next_hops = network.next_hops();
+        next_hops.retain(|hop| {
             !network.internal && endpoint.address.iter().any(|net| net.contains(hop))
         });
         let ifname = self.ifnames.borrow().get(&name).cloned();
@@ -126,18 +126,18 @@ impl Driver {
             interface_name: ifname::reply(&request.endpoint, ifname, device_prefix.as_deref()),
             // Without this flag, Docker attaches containers that have no default gateway to its own bridge as well.
             disable_gateway_service: true,
-            gateway: hops.iter().find(|hop| hop.is_ipv4()).copied(),
-            gateway_v6: hops.iter().find(|hop| hop.is_ipv6()).copied(),
+            gateway: next_hops.iter().find(|hop| hop.is_ipv4()).copied(),
+            gateway_v6: next_hops.iter().find(|hop| hop.is_ipv6()).copied(),
         })
     }
 
     /// Creates a service for each published port or range. On failure, none of them remains.
     pub(super) async fn publish(&self, request: &EndpointRequest) -> Result<()> {
         let bindings = request.options.as_ref().and_then(|options| options.published.as_deref());
-        let (entry, endpoint) = (self.entry(request)?, object_name(&request.endpoint));
+        let (entry, endpoint) = (self.network_entry(request)?, object_name(&request.endpoint));
         let publications = publications(bindings.unwrap_or_default(), entry.host_address)?;
         if !publications.is_empty()
-            && publish::is_ignored(self.api().await.network(&entry.name).await?, &endpoint)
+            && publish::warn_if_ignored(self.api().await.network(&entry.name).await?, &endpoint)
         {
             return Ok(());
         }
@@ -173,7 +173,7 @@ impl Driver {
         Ok(publish::remove(self.api().await, endpoint).await?)
     }
 
-    fn entry(&self, request: &EndpointRequest) -> Result<Entry> {
+    fn network_entry(&self, request: &EndpointRequest) -> Result<Entry> {
         let entry = self.state.find(&request.network);
         entry.ok_or_else(|| DriverError::UnknownNetwork(request.network.clone()))
     }
@@ -195,7 +195,7 @@ fn publications(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec
             17 => "udp",
             other => return Err(DriverError::Protocol(other)),
         };
-        let address = publish::address(&binding.host_ip)?.or(default);
+        let address = publish::parse_host_ip(&binding.host_ip)?.or(default);
         let (first, last) = (u32::from(binding.host_port), u32::from(binding.host_port_end));
         if first != 0 && last <= first {
             mappings.add(protocol, address, (binding.host_port, binding.port), 1);

@@ -59,7 +59,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 const POST_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Engine {
-    pub(super) fn at(socket: &Path) -> Self {
+    pub(super) fn new(socket: &Path) -> Self {
         Self { socket: socket.to_owned() }
     }
 

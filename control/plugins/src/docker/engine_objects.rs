@@ -195,7 +195,7 @@ pub(super) struct NetworkDetails {
 
 impl NetworkDetails {
     /// Whether each of its subnets has an `--ip-range`.
-    pub(super) fn has_ranges(&self) -> bool {
+    pub(super) fn has_ip_ranges(&self) -> bool {
         let pools = self.ipam.pools.as_deref().unwrap_or_default();
         !pools.is_empty() && pools.iter().all(|pool| !pool.range.is_empty())
     }

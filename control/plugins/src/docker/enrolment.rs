@@ -119,12 +119,12 @@ impl Credentials {
     }
 
     /// Asks the manager at an address for an invitation for this `node`.
-    pub(super) async fn request(&self, manager: IpAddr, node: &str) -> Result<Invitation> {
+    pub(super) async fn request_invite(&self, manager: IpAddr, node: &str) -> Result<Invitation> {
         self.call(manager, &Request::Invite(node.to_owned())).await
     }
 
     /// Asks the manager at an address for its fingerprint in the cluster.
-    pub(super) async fn identify(&self, manager: IpAddr) -> Result<Fingerprint> {
+    pub(super) async fn fetch_fingerprint(&self, manager: IpAddr) -> Result<Fingerprint> {
         self.call(manager, &Request::Identify {}).await
     }
 

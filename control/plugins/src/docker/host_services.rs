@@ -38,7 +38,7 @@ impl HostServices {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.state.names().is_empty()
+        self.state.network_names().is_empty()
     }
 
     /// Creates, updates and deletes services to match `desired`.
@@ -64,7 +64,7 @@ impl HostServices {
     /// Deletes the services that are obsolete, unless the cluster has taken them over.
     pub(super) async fn release(&mut self, is_obsolete: impl Fn(&str) -> bool) -> Failures {
         let mut failures = Failures::new();
-        for (name, _) in self.state.with_prefix("") {
+        for (name, _) in self.state.entries_with_prefix("") {
             if is_obsolete(&name)
                 && let Err(error) = self.delete(&name).await
             {
@@ -78,7 +78,7 @@ impl HostServices {
         if self.client.service(name).await?.is_some_and(|service| !service.is_from_cluster()) {
             self.client.delete_service(name).await?;
         }
-        self.forget(name)
+        self.disown(name)
     }
 
     /// Adds new backends in the draining state first, and waits for that to reach all hosts. Otherwise a backend's host
@@ -99,7 +99,7 @@ impl HostServices {
     }
 
     /// Gives up ownership of a service.
-    fn forget(&mut self, name: &str) -> Result<(), SyncError> {
+    fn disown(&mut self, name: &str) -> Result<(), SyncError> {
         self.applied.remove(name);
         self.applied_since_resync.remove(name);
         Ok(self.state.write(name, None)?)
@@ -109,7 +109,7 @@ impl HostServices {
         let is_owned_here = self.state.find(name).is_some();
         match self.client.service(name).await? {
             // The swarm watcher on another manager has created the service.
-            Some(existing) if existing.is_from_cluster() => return self.forget(name),
+            Some(existing) if existing.is_from_cluster() => return self.disown(name),
             Some(_) if !is_owned_here => return Err(SyncError::NameConflict),
             Some(_) => {
                 let keys = [&SWARM_KEYS[..], &LABEL_KEYS].concat();

@@ -10,7 +10,7 @@ use super::reply::InterfaceName;
 const OPTION: &str = "com.docker.network.endpoint.ifname";
 
 /// The device name in a `CreateEndpoint` request, if any. Logs a warning if Docker may not apply that name.
-pub(super) fn requested(request: &EndpointRequest) -> Option<String> {
+pub(super) fn requested_name(request: &EndpointRequest) -> Option<String> {
     let name = request.options.as_ref()?.others.get(OPTION)?.as_str()?;
     if !config::is_device(name) {
         tracing::warn!(name, "ignoring {OPTION}: not a valid device name");
@@ -47,7 +47,7 @@ mod tests {
             ("a/0", json!(["lan", null])),
         ] {
             let request = json!({ "NetworkID": "", "EndpointID": "", "Options": { OPTION: name } });
-            let name = requested(&serde_json::from_value(request).unwrap());
+            let name = requested_name(&serde_json::from_value(request).unwrap());
             let reply = json!(reply("c0ffee", name, Some("lan")));
             assert_eq!(json!([reply["DstPrefix"], reply["DstName"]]), expected);
         }

@@ -37,19 +37,19 @@ pub(super) struct Pools {
     /// The names of reservations, by network and address.
     pub(super) reservations: RefCell<BTreeMap<(String, IpAddr), String>>,
     /// The pools whose Docker networks do not exist yet, each with its network's name.
-    pub(super) offered: RefCell<BTreeSet<(String, IpNet)>>,
+    pub(super) pending_pools: RefCell<BTreeSet<(String, IpNet)>>,
 }
 
 impl Pools {
     /// Whether Docker has received a pool of this heddle network, and has not yet created its own network with it.
     pub(super) fn has_pending_pool(&self, network: &str) -> bool {
-        self.offered.borrow().iter().any(|(name, _)| name == network)
+        self.pending_pools.borrow().iter().any(|(name, _)| name == network)
     }
 
     /// The name of the heddle network from which Docker received the subnet `pool`.
     fn network_of_pool(&self, pool: IpNet) -> Result<String> {
-        let offered = self.offered.borrow();
-        let offers = offered.iter().filter(|(_, subnet)| *subnet == pool);
+        let pending_pools = self.pending_pools.borrow();
+        let offers = pending_pools.iter().filter(|(_, subnet)| *subnet == pool);
         match &offers.map(|(name, _)| &**name).collect::<Vec<_>>()[..] {
             [name] => Ok((*name).to_owned()),
             [] => Err(DriverError::PoolNotOffered(pool)),
@@ -69,7 +69,7 @@ impl Driver {
             None => self.create_pool_network(&name, body.clone(), request).await?,
         };
         let result = check(&network, &body).map_err(DriverError::from);
-        let result = result.and_then(|()| self.offer(&name, &network, request));
+        let result = result.and_then(|()| self.offer_pool(&name, &network, request));
         if result.is_err() && self.state.docker_ids_using(&name).is_empty() {
             self.release_network(&name).await?;
         }
@@ -101,7 +101,7 @@ impl Driver {
         }
     }
 
-    fn offer(&self, name: &str, network: &Network, request: &RequestPool) -> Result<Pool> {
+    fn offer_pool(&self, name: &str, network: &Network, request: &RequestPool) -> Result<Pool> {
         let pool = if request.pool.is_empty() {
             let version = if request.v6 { 6 } else { 4 };
             let subnet =
@@ -114,7 +114,7 @@ impl Driver {
             parse_one_of(network, "ip_range", &network.ip_range, &request.sub_pool)?;
         }
         // Fail on a repeated request for any pool: Docker would keep asking until it gets one that overlaps no route of the host.
-        if !self.pools.offered.borrow_mut().insert((name.to_owned(), pool))
+        if !self.pools.pending_pools.borrow_mut().insert((name.to_owned(), pool))
             && request.pool.is_empty()
         {
             return Err(DriverError::RouteOverlap { network: name.to_owned(), pool });
@@ -125,9 +125,9 @@ impl Driver {
     /// Releases a pool, and its network if that was created for this engine and has no other users.
     pub(super) async fn release_pool(&self, request: &AddressRequest) -> Result<()> {
         let (network, pool) = parse_pool_id(&request.pool)?;
-        let was_offered = self.pools.offered.borrow_mut().remove(&(network.to_owned(), pool));
+        let was_pending = self.pools.pending_pools.borrow_mut().remove(&(network.to_owned(), pool));
         // Docker releases the pool before it deletes the network, or after failing to create it.
-        if self.state.docker_ids_using(network).len() <= usize::from(!was_offered) {
+        if self.state.docker_ids_using(network).len() <= usize::from(!was_pending) {
             self.release_network(network).await?;
         }
         Ok(())
@@ -151,9 +151,9 @@ impl Driver {
         let name = self.pools.network_of_pool(pool)?;
         let network = self.api().await.network(&name).await?.unwrap_or_default();
         let entry = Entry { name: name.clone(), ..options::entry(request, &network)? };
-        let hops = network.next_hops();
+        let next_hops = network.next_hops();
         let is_router = |address: &IpAddr| {
-            hops.iter().find(|hop| hop.is_ipv4() == address.is_ipv4()) == Some(address)
+            next_hops.iter().find(|hop| hop.is_ipv4() == address.is_ipv4()) == Some(address)
         };
         for gateway in options::default_gateways(request).filter(|address| !is_router(address)) {
             tracing::warn!(
@@ -172,7 +172,7 @@ impl Driver {
             let mut stale_ids = ids.iter().filter(|id| self.is_from_previous_engine(id));
             stale_ids.try_for_each(|id| self.state.write(id, None))?;
         }
-        self.pools.offered.borrow_mut().retain(|(network, _)| *network != name);
+        self.pools.pending_pools.borrow_mut().retain(|(network, _)| *network != name);
         self.add_entry(&request.network, entry)
     }
 
@@ -187,7 +187,7 @@ impl Driver {
             return reply(gateway(&existing, pool, &request.address)?);
         }
         let is_new = self.state.docker_ids_using(network).is_empty();
-        if is_new && self.pools.offered.borrow().contains(&(network.to_owned(), pool)) {
+        if is_new && self.pools.pending_pools.borrow().contains(&(network.to_owned(), pool)) {
             // Before it creates the network, Docker requests only `--aux-address` addresses.
             let existing = self.api().await.network(network).await?.unwrap_or_default();
             let reserved: Vec<_> = existing.reserved.values().copied().collect();

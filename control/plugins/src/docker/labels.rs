@@ -68,7 +68,7 @@ pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]
                     vip: vip.into_iter().collect(),
                     ports: Vec::new(),
                     backends: tasks.iter().filter_map(|task| backend(task, id)).collect(),
-                    options: keys(service, index == 0, vip.is_some())?,
+                    options: service_keys(service, index == 0, vip.is_some())?,
                 })
             });
             desired.insert(name, spec.map(|spec| SwarmService { id: service.id.clone(), spec }));
@@ -83,7 +83,7 @@ pub(super) fn heddle_name(network: &Network) -> Option<&String> {
 }
 
 /// The service's settings that come from its labels, and its ports. Ports are published only in the service's first network.
-fn keys(service: &Service, is_first: bool, has_vip: bool) -> Result<Keys, SpecError> {
+fn service_keys(service: &Service, is_first: bool, has_vip: bool) -> Result<Keys, SpecError> {
     let mut keys = label_keys(service)?;
     let has_label =
         service.spec.labels.as_ref().is_some_and(|labels| labels.contains_key(PORT_LABEL));
@@ -92,7 +92,7 @@ fn keys(service: &Service, is_first: bool, has_vip: bool) -> Result<Keys, SpecEr
     }
     if !(is_first && has_label) {
         let published_ports = service.endpoint.ports.as_deref().filter(|_| is_first && has_vip);
-        let listeners = listeners::all_ports(published_ports.unwrap_or_default());
+        let listeners = listeners::for_all_ports(published_ports.unwrap_or_default());
         keys.insert("ports".to_owned(), listeners.into_iter().map(Listener::to_json).collect());
     }
     Ok(keys)

@@ -10,7 +10,7 @@ use super::engine_objects::PortConfig;
 
 /// Builds listeners that cover all ports, with a separate listener for each port that is `published` in ingress mode. A listener has only
 /// one published port, so further host ports for the same target are left to Docker's ingress network.
-pub(super) fn all_ports(published: &[PortConfig]) -> Vec<Listener> {
+pub(super) fn for_all_ports(published: &[PortConfig]) -> Vec<Listener> {
     let mut listeners = Vec::new();
     for (protocol, name) in [(TCP, "tcp"), (UDP, "udp")] {
         let is_ingress = |port: &&PortConfig| {
@@ -22,16 +22,16 @@ pub(super) fn all_ports(published: &[PortConfig]) -> Vec<Listener> {
         let ports = published.iter().rev().filter(is_ingress);
         let ports: BTreeMap<_, _> =
             ports.map(|port| (port.target_port, port.published_port)).collect();
-        let range = |port, count| Listener { port, protocol, published: None, count };
+        let range_listener = |port, count| Listener { port, protocol, published: None, count };
         let mut last_covered = 0;
         for (target, host_port) in ports {
-            listeners.push(range(last_covered + 1, target - 1 - last_covered));
+            listeners.push(range_listener(last_covered + 1, target - 1 - last_covered));
             let port = Some(host_port);
             let published = Published { port, is_local: false, is_swarm: true, address: None };
-            listeners.push(Listener { published: Some(published), ..range(target, 1) });
+            listeners.push(Listener { published: Some(published), ..range_listener(target, 1) });
             last_covered = target;
         }
-        listeners.push(range(last_covered.saturating_add(1), u16::MAX - last_covered));
+        listeners.push(range_listener(last_covered.saturating_add(1), u16::MAX - last_covered));
     }
     listeners.retain(|listener| listener.count > 0);
     listeners
@@ -67,7 +67,7 @@ mod tests {
             ("udp 2-65534", None),
             ("udp 65535", Some(8)),
         ];
-        let actual: Vec<_> = all_ports(&published_ports.map(port)).iter().map(text).collect();
+        let actual: Vec<_> = for_all_ports(&published_ports.map(port)).iter().map(text).collect();
         assert_eq!(actual, expected.map(|(ports, published)| (ports.to_owned(), published)));
     }
 }

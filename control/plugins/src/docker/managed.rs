@@ -70,9 +70,9 @@ fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec
 /// The plug-in's `config.json` (moby's `types.PluginConfig`).
 fn config(api: &Path, state: &Path) -> Value {
     let libraries = LIBRARY_DIRS.iter().map(Path::new).filter(|path| path.exists());
-    let libraries = libraries.map(|path| mount(path, path, "ro"));
+    let libraries = libraries.map(|path| bind_mount(path, path, "ro"));
     let (api_bind, api) = api_mount(api);
-    let state_bind = mount(state, Path::new(STATE_MOUNT_POINT), "rw");
+    let state_bind = bind_mount(state, Path::new(STATE_MOUNT_POINT), "rw");
     json!({
         "description": "heddle for swarm mode",
         "entrypoint": [format!("/{PROGRAM_NAME}"), "--api", api, "docker-plugin", "--swarm", "--state", STATE_MOUNT_POINT],
@@ -88,11 +88,11 @@ fn api_mount(socket: &Path) -> (Value, PathBuf) {
     let source = socket.ancestors().take(3).last().unwrap_or(socket);
     let path_in_plugin =
         Path::new(API_MOUNT_POINT).join(socket.strip_prefix(source).unwrap_or(socket));
-    (mount(source, Path::new(API_MOUNT_POINT), "ro"), path_in_plugin)
+    (bind_mount(source, Path::new(API_MOUNT_POINT), "ro"), path_in_plugin)
 }
 
 /// Describes a bind mount. It is non-recursive, because a submount of a container's network namespace would keep that namespace alive.
-fn mount(source: &Path, destination: &Path, access: &str) -> Value {
+fn bind_mount(source: &Path, destination: &Path, access: &str) -> Value {
     json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind", access] })
 }
 

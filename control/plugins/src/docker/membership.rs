@@ -14,7 +14,7 @@ use client::{AsyncClient, Error};
 use serde_json::json;
 
 use super::engine_objects::{Manager, Node};
-use super::swarm_api::{self, Member, SwarmObject, post_cluster, report};
+use super::swarm_api::{self, Member, SwarmObject, post_cluster, put_swarm};
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Action<'m> {
@@ -29,7 +29,7 @@ impl Action<'_> {
     pub(super) async fn apply(&self, client: &AsyncClient) -> Result<(), Error> {
         let (member, role, change) = match self {
             Self::Bind(member, node) => {
-                return report(client, "nodes", &json!({ "host": member.host, "node": node }))
+                return put_swarm(client, "nodes", &json!({ "host": member.host, "node": node }))
                     .await;
             }
             Self::Promote(member, _) => (member, Some(ClusterRole::Manager), "promoted"),
@@ -75,7 +75,7 @@ pub(super) async fn leave(client: &AsyncClient) -> Result<(), Error> {
 /// Plans the membership changes that make the cluster match the swarm's `nodes`, which must have been read after the `members`. To keep the
 /// quorum, changes that add managers come first, and dead members are demoted or removed before live ones.
 pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Vec<Action<'m>> {
-    let bindings = bindings(members, swarm, nodes);
+    let bindings = match_nodes(members, swarm, nodes);
     let is_bound_already = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
     let (mut promotions, mut other_actions) = (Vec::new(), Vec::new());
     let mut bound_members: Vec<_> = members.iter().filter(is_bound_already).collect();
@@ -133,17 +133,17 @@ fn promotion<'m>(member: &'m Member, manager: &Manager) -> Option<Action<'m>> {
 /// Matches live cluster members that are bound to no ready swarm node with ready nodes that have no member, by address or else by name. A
 /// host that rejoins the swarm is a new node at the same address. The swarm must list that address for the old node too; otherwise a member
 /// could avoid removal by reporting another node's address.
-fn bindings<'m, 'n>(
+fn match_nodes<'m, 'n>(
     members: &'m [Member],
     swarm: &str,
     nodes: &'n [Node],
 ) -> Vec<(&'m Member, &'n Node)> {
     let is_bound = |member: &Member, node: &Node| member.node_in(swarm) == Some(&node.id);
-    let ready = || nodes.iter().filter(|node| node.status.state == "ready");
+    let ready_nodes = || nodes.iter().filter(|node| node.status.state == "ready");
     let mut unbound_nodes: Vec<_> =
-        ready().filter(|node| !members.iter().any(|member| is_bound(member, node))).collect();
+        ready_nodes().filter(|node| !members.iter().any(|member| is_bound(member, node))).collect();
     let mut unbound_members: Vec<_> = members.iter().filter(|member| member.alive).collect();
-    unbound_members.retain(|member| !ready().any(|node| is_bound(member, node)));
+    unbound_members.retain(|member| !ready_nodes().any(|node| is_bound(member, node)));
     let has_address = |member: &Member, node: &Node| {
         let is_old_node_address = |address: &IpAddr| {
             let mut old_nodes = nodes.iter().filter(|old| is_bound(member, old));
@@ -155,7 +155,7 @@ fn bindings<'m, 'n>(
         })
     };
     let mut pairs = Vec::new();
-    for matches in [&has_address as &dyn Fn(&Member, &Node) -> bool, &has_name] {
+    for matches in [&has_address as &dyn Fn(&Member, &Node) -> bool, &hostname_matches] {
         unbound_members.retain(|member| {
             let mut candidates =
                 (0..unbound_nodes.len()).filter(|&index| matches(member, unbound_nodes[index]));
@@ -173,7 +173,7 @@ fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     addresses.into_iter().flatten().filter(|address| !address.is_unspecified())
 }
 
-fn has_name(member: &Member, node: &Node) -> bool {
+fn hostname_matches(member: &Member, node: &Node) -> bool {
     member.node.is_none() && member.name == node.description.hostname
 }
 

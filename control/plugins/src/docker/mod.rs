@@ -88,7 +88,7 @@ impl Plugin {
     #[must_use]
     pub fn with_engine(self, engine: Option<&Path>) -> Self {
         if let Some(socket) = engine.filter(|_| self.driver.scope == Scope::Local) {
-            self.driver.engine.get_or_init(|| engine::Engine::at(socket));
+            self.driver.engine.get_or_init(|| engine::Engine::new(socket));
         }
         self
     }
@@ -197,7 +197,7 @@ async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<B
     let result = async {
         // The body is JSON, whatever its content type.
         let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await;
-        driver.handle(&method, read(&body.map_err(DriverError::Body)?.to_bytes())?).await
+        driver.handle(&method, parse_body(&body.map_err(DriverError::Body)?.to_bytes())?).await
     };
     let failure = |status, message: String| (status, json!({ "Err": message }));
     let (status, json) = match result.await {
@@ -215,7 +215,7 @@ async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<B
 }
 
 /// Parses a JSON request body. An empty body gives `null`.
-fn read(bytes: &[u8]) -> Result<Value> {
+fn parse_body(bytes: &[u8]) -> Result<Value> {
     if bytes.trim_ascii().is_empty() {
         return Ok(Value::Null);
     }
@@ -243,7 +243,7 @@ impl FuzzDriver {
     pub(crate) fn call(&self, method: &str, request: &str) -> crate::fuzz::Outcome {
         use crate::fuzz::Effect;
 
-        let body = read(request.as_bytes())?;
+        let body = parse_body(request.as_bytes())?;
         let endpoint = driver::object_name(body["EndpointID"].as_str().unwrap_or_default());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let is_object = body.is_object();

@@ -52,9 +52,9 @@ const FAILURES_BEFORE_WARNING: u32 = 5;
 pub struct NodeSetup {
     engine: Engine,
     client: AsyncClient,
-    api: PathBuf,
+    api_socket: PathBuf,
     /// The plug-in's state directory.
-    state: PathBuf,
+    state_dir: PathBuf,
     has_plugin: bool,
     /// Whether the daemon has been told the swarm address that the running Docker Engine advertises.
     has_reported_address: bool,
@@ -105,10 +105,10 @@ impl NodeSetup {
     /// Creates the set-up task for the Docker socket `engine` and the daemon at `api`. The plug-in keeps its files in `state`.
     pub fn new(engine: &Path, api: &Path, state: &Path) -> Self {
         Self {
-            engine: Engine::at(engine),
+            engine: Engine::new(engine),
             client: AsyncClient::at(api),
-            api: api.to_owned(),
-            state: state.to_owned(),
+            api_socket: api.to_owned(),
+            state_dir: state.to_owned(),
             has_plugin: false,
             has_reported_address: false,
             inactive_polls: 0,
@@ -140,7 +140,7 @@ impl NodeSetup {
     /// Waits until the engine at a socket has the plug-in enabled. Returns false at once if the
     /// engine is not running.
     pub async fn wait_for_plugin(engine: &Path) -> bool {
-        let engine = Engine::at(engine);
+        let engine = Engine::new(engine);
         loop {
             match find_plugin(&engine).await {
                 Ok(Some(PluginState { enabled: true, .. })) => return true,
@@ -167,7 +167,7 @@ impl NodeSetup {
         let engine = &self.engine;
         let installed_plugin = find_plugin(engine).await?;
         if installed_plugin.is_none() {
-            let (api, state) = (self.api.clone(), self.state.clone());
+            let (api, state) = (self.api_socket.clone(), self.state_dir.clone());
             let archive = tokio::task::spawn_blocking(move || managed::archive(&api, &state)).await;
             let archive =
                 archive.map_err(io::Error::from).flatten().map_err(SetupError::Package)?;
@@ -211,11 +211,11 @@ impl NodeSetup {
     /// Tells the daemon the swarm node's advertised address if no local interface has it, as behind NAT.
     async fn report_address(&mut self) -> Result<(), SetupError> {
         let info: Info = self.engine.fetch("/info").await?;
-        let is_foreign = |address: &IpAddr| {
+        let is_nonlocal = |address: &IpAddr| {
             let socket = UdpSocket::bind((*address, 0));
             socket.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
         };
-        let address = info.swarm.node_addr.parse().ok().filter(is_foreign);
+        let address = info.swarm.node_addr.parse().ok().filter(is_nonlocal);
         swarm_api::set_address(&self.client, address).await?;
         self.has_reported_address = true;
         Ok(())
@@ -231,7 +231,7 @@ impl NodeSetup {
 
     /// Writes the reason why this node failed to join the cluster to a file. The plug-in reads that file and rejects swarm tasks.
     fn record_enrolment_error(&self, error: Option<&SetupError>) {
-        let path = self.state.join(ENROLMENT_ERROR_FILE);
+        let path = self.state_dir.join(ENROLMENT_ERROR_FILE);
         let (old_text, new_text) = (fs::read_to_string(&path).ok(), error.map(ToString::to_string));
         let result = match &new_text {
             _ if old_text == new_text => Ok(()),
@@ -290,17 +290,17 @@ impl NodeSetup {
 
     async fn apply(&self, action: &Action<'_>) -> Result<(), SetupError> {
         if let Action::Promote(member, address) = action {
-            self.confirm(member, *address).await?;
+            self.verify_manager(member, *address).await?;
         }
         Ok(action.apply(&self.client).await?)
     }
 
     /// Verifies by fingerprint that `member` is the swarm manager at `address`. The member may have been
     /// matched to that swarm node only by the address or name that it claims.
-    async fn confirm(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
+    async fn verify_manager(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
         let info: Info = self.engine.fetch("/info").await?;
         let credentials = Credentials::read(&self.engine, &info.docker_root_dir).await?;
-        let reason = match credentials.identify(address).await {
+        let reason = match credentials.fetch_fingerprint(address).await {
             Ok(fingerprint) if Some(fingerprint) == member.fingerprint => return Ok(()),
             Ok(fingerprint) => format!("its fingerprint is {fingerprint}"),
             Err(error) => error.to_string(),
@@ -316,7 +316,7 @@ impl NodeSetup {
             swarm.remote_managers.iter().flatten().filter(|manager| manager.id != swarm.node);
         for address in other_managers.filter_map(Manager::address) {
             let credentials = Credentials::read(&self.engine, docker_root_dir).await?;
-            match credentials.request(address, &swarm.node).await {
+            match credentials.request_invite(address, &swarm.node).await {
                 Ok(Invitation { token, manager }) => {
                     client.join_cluster(&token, manager).await?;
                     tracing::info!(%manager, "joined the cluster of the swarm");

@@ -105,18 +105,18 @@ const OPTIONS: [(&str, Kind); 25] = [
 ];
 
 /// Builds the heddle network that a `CreateNetwork` request describes. Its default name derives from the Docker network ID.
-pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
-    let mut body = parse_options(network_options(request))?;
-    body.entry("name").or_insert_with(|| super::driver::object_name(&request.network).into());
-    infer_driver(&mut body, "bridge");
-    if let Some(&(key, flag)) = IPAM_OPTIONS.iter().find(|(key, _)| body.contains_key(*key)) {
+pub(super) fn parse_network(request: &CreateNetwork) -> Result<Network, DriverError> {
+    let mut settings = parse_options(network_options(request))?;
+    settings.entry("name").or_insert_with(|| super::driver::object_name(&request.network).into());
+    infer_driver(&mut settings, "bridge");
+    if let Some(&(key, flag)) = IPAM_OPTIONS.iter().find(|(key, _)| settings.contains_key(*key)) {
         return Err(OptionError::Addressing { key, flag }.into());
     }
     if is_internal(request) {
-        body.insert("internal".to_owned(), true.into());
+        settings.insert("internal".to_owned(), true.into());
     }
     let subnets = || subnets(request);
-    body.insert("subnets".to_owned(), subnets().map(|subnet| json!(subnet.pool)).collect());
+    settings.insert("subnets".to_owned(), subnets().map(|subnet| json!(subnet.pool)).collect());
     let reserved = subnets().flat_map(|subnet| &subnet.reserved);
     let mut reserved: BTreeMap<_, _> = reserved.map(|(name, net)| (&**name, net.addr())).collect();
     let gateways: Vec<_> = subnets().filter_map(|subnet| Some(subnet.gateway?.addr())).collect();
@@ -126,14 +126,14 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
             // With an explicit default gateway, `--gateway` is heddle's own address, even in a network with a parent device.
             let family_gateways =
                 gateways.iter().filter(|gateway| gateway.is_ipv4() == address.is_ipv4());
-            body.insert(key.to_owned(), json!(family_gateways.collect::<Vec<_>>()));
+            settings.insert(key.to_owned(), json!(family_gateways.collect::<Vec<_>>()));
         }
     }
     if !reserved.is_empty() {
-        body.insert("reserved".to_owned(), json!(reserved));
+        settings.insert("reserved".to_owned(), json!(reserved));
     }
-    set_gateways(&mut body, &gateways);
-    Ok(Network::from_keys(body)?)
+    set_gateways(&mut settings, &gateways);
+    Ok(Network::from_keys(settings)?)
 }
 
 /// Sets `driver`, unless it is given: to the driver that the other keys require (such as overlay for `encrypted`), or else to `default`.
@@ -231,7 +231,7 @@ pub(super) fn parse_options<'o>(
             continue;
         }
         let Some((key, text)) = translate(option, text)? else { continue };
-        let mut value = read(key, text)?;
+        let mut value = parse_value(key, text)?;
         // Docker has separate IPv4 and IPv6 options for `snat`, so their address lists are merged.
         if let (Some((_, Value::Array(earlier))), Value::Array(addresses)) =
             (parsed_keys.get_mut("snat").filter(|_| key == "snat"), &mut value)
@@ -292,7 +292,7 @@ fn subnets(request: &CreateNetwork) -> impl Iterator<Item = &Subnet> {
     subnets.filter(|subnet| subnet.pool.prefix_len() > 0)
 }
 
-fn read(key: &str, text: &str) -> Result<Value, OptionError> {
+fn parse_value(key: &str, text: &str) -> Result<Value, OptionError> {
     let Some((_, kind)) = OPTIONS.iter().find(|(name, _)| *name == key) else {
         return Err(OptionError::Unknown(key.to_owned()));
     };
@@ -325,7 +325,7 @@ mod tests {
             }],
             "IPv6Data": [{ "Pool": "fd00:66::/64", "Gateway": "fd00:66::1/64" }],
         });
-        let network = network(&serde_json::from_value(request).unwrap());
+        let network = parse_network(&serde_json::from_value(request).unwrap());
         network.map(|network| network.keys.into()).map_err(|error| error.to_string())
     }
 
@@ -361,15 +361,15 @@ mod tests {
 
     #[test]
     fn builtin_docker_options_are_translated() {
-        let docker = |option: &str| format!("com.docker.network.{option}");
-        let vnis = docker("driver.overlay.vxlanid_list");
+        let docker_option = |option: &str| format!("com.docker.network.{option}");
+        let vnis = docker_option("driver.overlay.vxlanid_list");
         let body = network_keys(&json!({ &vnis: "67", "vni": "67", MTU_KEY: "0" })).unwrap();
         assert_eq!(json!([body["driver"], body["vni"], body["mtu"]]), json!(["overlay", 67, null]));
         let options = json!({
-            docker("bridge.enable_ip_masquerade"): "False",
-            docker("bridge.gateway_mode_ipv6"): "routed",
-            docker("host_ipv4"): "192.0.2.7",
-            docker("host_ipv6"): "2001:db8::7",
+            docker_option("bridge.enable_ip_masquerade"): "False",
+            docker_option("bridge.gateway_mode_ipv6"): "routed",
+            docker_option("host_ipv4"): "192.0.2.7",
+            docker_option("host_ipv6"): "2001:db8::7",
         });
         let body = network_keys(&options).unwrap();
         let keys = json!([body["masquerade"], body["gateway_mode6"], body["snat"]]);
@@ -399,16 +399,16 @@ mod tests {
 
     #[test]
     fn invalid_and_unsupported_options_are_rejected_with_the_reason() {
-        let docker = |option: &str| format!("com.docker.network.{option}");
-        let vnis = docker("driver.overlay.vxlanid_list");
+        let docker_option = |option: &str| format!("com.docker.network.{option}");
+        let vnis = docker_option("driver.overlay.vxlanid_list");
         for (options, reason) in [
             (json!({ "colour": "red" }), "`colour`"),
             (json!({ "colour": "red" }), "encrypted"),
             (json!({ "vni": "many" }), "`vni` must be a number, not `many`"),
             (json!({ &vnis: "67", "vni": "68" }), "contradict"),
             (json!({ &vnis: "67,68" }), "one VNI"),
-            (json!({ docker("bridge.trusted_host_interfaces"): "eth0" }), "gateway mode"),
-            (json!({ docker("bridge.enable_icc"): "no" }), "true or false"),
+            (json!({ docker_option("bridge.trusted_host_interfaces"): "eth0" }), "gateway mode"),
+            (json!({ docker_option("bridge.enable_icc"): "no" }), "true or false"),
             (json!({ "ipvlan_mode": "l3" }), "`ipvlan_mode=l3`"),
         ] {
             let error = network_keys(&options).unwrap_err();

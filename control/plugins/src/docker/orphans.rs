@@ -29,10 +29,10 @@ impl Driver {
 
     async fn remove_orphans(&self) -> Result<()> {
         self.pools.reservations.borrow_mut().clear();
-        self.pools.offered.borrow_mut().clear();
+        self.pools.pending_pools.borrow_mut().clear();
         let ports = self.api().await.ports().await?;
         // Endpoints on other networks may belong to a second engine on this host.
-        let networks = self.state.names();
+        let networks = self.state.network_names();
         let is_orphan = |port: &&Port| {
             port.name.starts_with(NAME_PREFIX)
                 && is_unattached(port)

@@ -13,14 +13,14 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
     /// The duration of the last poll.
-    last_poll: Duration,
+    last_duration: Duration,
     /// The durations of the last two polls; zero for one that failed.
     last_two_polls: [Duration; 2],
 }
 
 impl Pacing {
     pub(super) fn record(&mut self, duration: Duration, is_success: bool) {
-        self.last_poll = duration;
+        self.last_duration = duration;
         self.last_two_polls =
             [self.last_two_polls[1], if is_success { duration } else { Duration::ZERO }];
     }
@@ -33,7 +33,7 @@ impl Pacing {
 
     /// The timeout of the next poll. It doubles after a poll has timed out, so that a slow Docker Engine can respond.
     pub(super) fn timeout(&self) -> Duration {
-        (self.last_poll * 2).clamp(MIN_TIMEOUT, MAX_TIMEOUT)
+        (self.last_duration * 2).clamp(MIN_TIMEOUT, MAX_TIMEOUT)
     }
 }
 

@@ -58,7 +58,7 @@ pub struct Watcher {
     engine: Engine,
     client: AsyncClient,
     host_services: HostServices,
-    submitted: Option<Submission>,
+    last_submission: Option<Submission>,
     /// The time since which this node has been a swarm manager without being promoted to manager of heddle's cluster.
     unpromoted_since: Option<Instant>,
     logged_failures: Failures,
@@ -87,12 +87,12 @@ impl Watcher {
     /// Creates a watcher for the Docker socket `engine` and the daemon at `api`, and loads the
     /// state file from the directory `state`.
     pub fn open(engine: &Path, api: &Path, state: &Path) -> Result<Self, Error> {
-        let (engine, client) = (Engine::at(engine), AsyncClient::at(api));
+        let (engine, client) = (Engine::new(engine), AsyncClient::at(api));
         Ok(Self {
             engine,
             client,
             host_services: HostServices::open(api, state)?,
-            submitted: None,
+            last_submission: None,
             unpromoted_since: None,
             logged_failures: Failures::new(),
         })
@@ -100,7 +100,7 @@ impl Watcher {
 
     /// Keeps heddle's services and backends in sync with the swarm, until the future is dropped.
     pub async fn watch(self) {
-        let tasks = tasks::announce(self.engine.clone(), self.client.clone());
+        let tasks = tasks::report_tasks(self.engine.clone(), self.client.clone());
         tokio::join!(self.sync_services(), tasks);
     }
 
@@ -115,13 +115,13 @@ impl Watcher {
                 Ok(snapshot) => self.reconcile(snapshot).await,
                 // Docker may be installed or started later.
                 Err(SyncError::Engine(EngineError::Unreachable { .. }))
-                    if self.host_services.is_empty() && self.submitted.is_none() =>
+                    if self.host_services.is_empty() && self.last_submission.is_none() =>
                 {
                     Ok(Failures::new())
                 }
                 Err(error) => Err(error),
             };
-            self.report(result);
+            self.log_failures(result);
             tokio::time::sleep(pacing.pause()).await;
         }
     }
@@ -199,21 +199,21 @@ impl Watcher {
         services: Services,
     ) -> Result<Failures, SyncError> {
         let is_recent = |submission: &&Submission| submission.time.elapsed() < RESUBMIT_INTERVAL;
-        if let Some(submission) = self.submitted.as_ref().filter(is_recent)
+        if let Some(submission) = self.last_submission.as_ref().filter(is_recent)
             && submission.services == services
         {
             return Ok(submission.failures.clone());
         }
-        self.submitted = None;
+        self.last_submission = None;
         let result = swarm_api::submit_services(&self.client, swarm, revision, &services).await?;
         let (failures, time) = (result.errors, Instant::now());
-        self.submitted =
+        self.last_submission =
             result.complete.then(|| Submission { services, failures: failures.clone(), time });
         Ok(failures)
     }
 
     /// Logs each distinct error of a service once, until the service is in sync again.
-    fn report(&mut self, result: Result<Failures, SyncError>) {
+    fn log_failures(&mut self, result: Result<Failures, SyncError>) {
         let failures = result.unwrap_or_else(|error| {
             let mut failures = self.logged_failures.clone();
             failures.insert(ALL_SERVICES.to_owned(), error.to_string());

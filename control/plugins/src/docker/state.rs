@@ -48,7 +48,7 @@ impl Entry {
 /// Entries by Docker network ID, or by [`pool_key`] for networks created by the IPAM driver.
 #[derive(Debug, Default)]
 pub(super) struct StateFile {
-    state: PathBuf,
+    directory: PathBuf,
     networks: RefCell<BTreeMap<String, Entry>>,
 }
 
@@ -66,25 +66,25 @@ impl StateFile {
         };
         let networks = load()
             .map_err(|error| Error::State { path: path.clone(), reason: error.to_string() })?;
-        Ok(Self { state: state.to_owned(), networks: RefCell::new(networks) })
+        Ok(Self { directory: state.to_owned(), networks: RefCell::new(networks) })
     }
 
     pub(super) fn directory(&self) -> &Path {
-        &self.state
+        &self.directory
     }
 
     pub(super) fn find(&self, network: &str) -> Option<Entry> {
         self.networks.borrow().get(network).cloned()
     }
 
-    pub(super) fn with_prefix(&self, prefix: &str) -> Vec<(String, Entry)> {
+    pub(super) fn entries_with_prefix(&self, prefix: &str) -> Vec<(String, Entry)> {
         let networks = self.networks.borrow();
         let entries = networks.iter().filter(|(key, _)| key.starts_with(prefix));
         entries.map(|(key, entry)| (key.clone(), entry.clone())).collect()
     }
 
     /// The names of heddle's networks.
-    pub(super) fn names(&self) -> BTreeSet<String> {
+    pub(super) fn network_names(&self) -> BTreeSet<String> {
         self.networks.borrow().values().map(|entry| entry.name.clone()).collect()
     }
 
@@ -99,7 +99,7 @@ impl StateFile {
         keys.into_iter().find(|key| *key != pool_key(name))
     }
 
-    pub(super) fn unconfirmed(&self) -> Vec<String> {
+    pub(super) fn unconfirmed_ids(&self) -> Vec<String> {
         self.keys_where(|entry| entry.is_unconfirmed)
     }
 
@@ -113,7 +113,7 @@ impl StateFile {
         let is_unclaimed = |name: &String| {
             self.find(&pool_key(name)).is_some() && self.docker_ids_using(name).is_empty()
         };
-        self.names().into_iter().filter(is_unclaimed).collect()
+        self.network_names().into_iter().filter(is_unclaimed).collect()
     }
 
     /// Sets or removes an entry. The change takes effect only once it is on disk.
@@ -125,7 +125,7 @@ impl StateFile {
         }
         if *self.networks.borrow() != updated_entries {
             let text = serde_json::to_string(&updated_entries).map_err(io::Error::from)?;
-            write_private(&self.state, FILE_NAME, &text)?;
+            write_private(&self.directory, FILE_NAME, &text)?;
             *self.networks.borrow_mut() = updated_entries;
         }
         Ok(())

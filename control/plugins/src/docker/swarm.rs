@@ -43,7 +43,7 @@ impl Driver {
         params.entry("driver".to_owned()).or_insert_with(|| "overlay".into());
         request.options =
             BTreeMap::from([(options::GENERIC_OPTIONS_KEY.to_owned(), json!(params))]);
-        let requested = options::network(&request)?;
+        let requested = options::parse_network(&request)?;
         options::entry(&request, &requested)?;
         let name = requested.name.clone();
         wait_for_cluster(async || Ok(self.api().await.cluster_member().await?.is_some())).await?;
@@ -79,7 +79,7 @@ impl Driver {
     pub(super) async fn remove_freed(&self, matches: impl Fn(&str) -> bool) -> Result<()> {
         let _guard = self.removal_lock.lock().await;
         let mut result = Ok(());
-        for (key, Entry { name, .. }) in self.state.with_prefix(FREED_PREFIX) {
+        for (key, Entry { name, .. }) in self.state.entries_with_prefix(FREED_PREFIX) {
             if matches(&name) {
                 match self.api().await.delete_network(&name).await {
                     Ok(()) => self.state.write(&key, None)?,
@@ -92,7 +92,7 @@ impl Driver {
 
     /// Records the heddle network that backs a swarm network on this node. A host outside a cluster also creates that network.
     pub(super) async fn create_swarm_network(&self, request: &CreateNetwork) -> Result<()> {
-        let requested = options::network(request)?;
+        let requested = options::parse_network(request)?;
         let name = requested.name.clone();
         let entry = options::entry(request, &requested)?;
         let owned_entry = Entry { is_owned: true, ..entry.clone() };
@@ -128,8 +128,8 @@ impl Driver {
 /// the host, and its removal with its last task would interrupt its published ports.
 async fn wait_for_cluster(is_ready: impl AsyncFn() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
-    let is_expected = env::var_os(CLUSTER_EXPECTED).is_some();
-    while is_expected && Instant::now() < deadline && !is_ready().await? {
+    let expects_cluster = env::var_os(CLUSTER_EXPECTED).is_some();
+    while expects_cluster && Instant::now() < deadline && !is_ready().await? {
         tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
     }
     Ok(())

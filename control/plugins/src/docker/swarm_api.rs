@@ -106,7 +106,7 @@ pub(super) async fn submit_services(
 }
 
 pub(super) async fn set_address(client: &AsyncClient, address: Option<IpAddr>) -> Result<()> {
-    report(client, "address", &json!({ "address": address })).await
+    put_swarm(client, "address", &json!({ "address": address })).await
 }
 
 /// Requests a join token that ties the host that uses it to the swarm node `node`.
@@ -126,6 +126,6 @@ pub(super) async fn post_cluster(client: &AsyncClient, action: &str, body: &Valu
 }
 
 /// Sends `PUT /v1/swarm/{part}` to the daemon.
-pub(super) async fn report(client: &AsyncClient, part: &str, body: &Value) -> Result<()> {
+pub(super) async fn put_swarm(client: &AsyncClient, part: &str, body: &Value) -> Result<()> {
     client.call(Method::PUT, &format!("/v1/swarm/{part}"), Some(body)).await.map(drop)
 }

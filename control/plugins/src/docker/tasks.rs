@@ -23,9 +23,9 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports this node's swarm tasks to the daemon whenever they change, until the future is dropped.
-pub(super) async fn announce(engine: Engine, client: AsyncClient) {
-    let mut stopping = BTreeSet::new();
-    let follow = async || announce_on_events(&engine, &client, &mut stopping).await;
+pub(super) async fn report_tasks(engine: Engine, client: AsyncClient) {
+    let mut stopping_ids = BTreeSet::new();
+    let follow = async || announce_on_events(&engine, &client, &mut stopping_ids).await;
     follow_engine("announce this node's swarm tasks", follow).await;
 }
 
@@ -66,12 +66,12 @@ async fn announce_on_events(
         let tasks: Vec<_> =
             containers.iter().flat_map(|container| tasks(container, stopping)).collect();
         if last_tasks.as_ref() != Some(&tasks) {
-            swarm_api::report(client, "tasks", &json!({ "tasks": tasks })).await?;
+            swarm_api::put_swarm(client, "tasks", &json!({ "tasks": tasks })).await?;
             last_tasks = Some(tasks);
         }
         if let Ok(batch) = timeout(RESYNC_INTERVAL, events.next()).await {
             let Some(batch) = batch? else { return Ok(()) };
-            stopping.extend(batch.into_iter().filter(is_stop).map(|event| event.actor.id));
+            stopping.extend(batch.into_iter().filter(is_stop_event).map(|event| event.actor.id));
         }
     }
 }
@@ -84,7 +84,7 @@ pub(super) async fn wait_until_no_tasks(engine: &Engine) {
     }
 }
 
-fn is_stop(event: &Event) -> bool {
+fn is_stop_event(event: &Event) -> bool {
     let signal = event.actor.attributes.get("signal");
     event.action == "die" || signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal.as_str()))
 }
@@ -125,7 +125,7 @@ mod tests {
             let event =
                 serde_json::from_value(json!({ "Action": "kill", "Actor": actor })).unwrap();
             let stopping =
-                [event].into_iter().filter(is_stop).map(|event| event.actor.id).collect();
+                [event].into_iter().filter(is_stop_event).map(|event| event.actor.id).collect();
             tasks(&serde_json::from_value(container).unwrap(), &stopping)[0].state
         };
         assert_eq!(state("Up 1 second (health: starting)", "1"), TaskState::Starting);

@@ -35,8 +35,8 @@ pub fn answer(
     if let Some(name) = name.strip_suffix(PODMAN_DOMAIN) {
         let response = zones.find(scope, name).map(|hit| address_response(&hit, question, random));
         // An unknown `.dns.podman` name gets NXDOMAIN unless upstreams are configured, which may be Podman's own DNS server.
-        let is_final = zones.upstreams(scope).flatten().is_none();
-        return response.or_else(|| is_final.then(|| nxdomain(&question.name)));
+        let nxdomain_is_final = zones.upstreams(scope).flatten().is_none();
+        return response.or_else(|| nxdomain_is_final.then(|| nxdomain(&question.name)));
     }
     if let Some((port, protocol, service)) = parse_srv_name(&name)
         && let Some(name_match) = zones.find(scope, service)
@@ -65,13 +65,13 @@ fn address_response(name_match: &NameMatch<'_>, question: &Query, random: Random
 }
 
 fn srv_response(name_match: &NameMatch<'_>, port: u16, protocol: u8, question: &Query) -> Response {
-    let mut servers = name_match.servers(port, protocol);
-    if servers.is_empty() {
+    let mut srv_targets = name_match.servers(port, protocol);
+    if srv_targets.is_empty() {
         return nxdomain(&question.name);
     }
-    servers.truncate(MAX_SRV_RECORDS);
+    srv_targets.truncate(MAX_SRV_RECORDS);
     let (mut answers, mut additionals) = (Vec::new(), Vec::new());
-    for server in servers {
+    for server in srv_targets {
         let target_name = server.target.map(|name| fqdn(&name));
         // Strip the port and protocol labels.
         let target = target_name.unwrap_or_else(|| question.name.base_name().base_name());

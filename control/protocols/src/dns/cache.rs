@@ -29,7 +29,7 @@ pub struct Key {
     /// The upstream resolvers. They are part of the key, because different upstreams may give different responses.
     pub upstreams: Arc<[SocketAddr]>,
     name: LowerName,
-    kind: RecordType,
+    record_type: RecordType,
     class: DNSClass,
     /// The DO (DNSSEC OK) and CD (checking disabled) flags.
     pub flags: (bool, bool),
@@ -41,13 +41,13 @@ impl Key {
         let Query { name, query_type, query_class, .. } = &request.question;
         let flags = (request.wants_signatures(), request.checks_itself());
         let name = LowerName::new(name);
-        Self { upstreams, name, kind: *query_type, class: *query_class, flags }
+        Self { upstreams, name, record_type: *query_type, class: *query_class, flags }
     }
 
     /// Whether a response's question section matches this key.
     pub fn is(&self, question: &Query) -> bool {
         let (name, kind) = (LowerName::new(&question.name), question.query_type);
-        (name, kind, question.query_class) == (self.name.clone(), self.kind, self.class)
+        (name, kind, question.query_class) == (self.name.clone(), self.record_type, self.class)
     }
 }
 
@@ -56,8 +56,8 @@ impl Key {
 pub struct Cache {
     entries: HashMap<Key, Entry>,
     by_expiry: BTreeMap<(Duration, u64), Key>,
-    last_number: u64,
-    bytes: usize,
+    last_entry_id: u64,
+    total_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -65,7 +65,7 @@ struct Entry {
     response: Response,
     cached_at: Duration,
     expiry: (Duration, u64),
-    bytes: usize,
+    size_bytes: usize,
 }
 
 impl Cache {
@@ -104,22 +104,22 @@ impl Cache {
         bytes: usize,
         now: Duration,
     ) {
-        let seconds = lifetime(response).map(|seconds| seconds.min(max_seconds));
-        let Some(seconds) = seconds.filter(|seconds| *seconds > 0) else { return };
+        let ttl_seconds = cache_ttl(response).map(|seconds| seconds.min(max_seconds));
+        let Some(seconds) = ttl_seconds.filter(|seconds| *seconds > 0) else { return };
         let record_count = response.answers.len() + response.authorities.len();
         if record_count > MAX_CACHED_RECORDS {
             return;
         }
         self.remove(key);
-        self.last_number += 1;
-        let expiry = (now.saturating_add(Duration::from_secs(seconds.into())), self.last_number);
-        let bytes = bytes + ENTRY_OVERHEAD + record_count * RECORD_OVERHEAD;
-        self.bytes += bytes;
+        self.last_entry_id += 1;
+        let expiry = (now.saturating_add(Duration::from_secs(seconds.into())), self.last_entry_id);
+        let size_bytes = bytes + ENTRY_OVERHEAD + record_count * RECORD_OVERHEAD;
+        self.total_bytes += size_bytes;
         self.by_expiry.insert(expiry, key.clone());
-        let entry = Entry { response: response.clone(), cached_at: now, expiry, bytes };
+        let entry = Entry { response: response.clone(), cached_at: now, expiry, size_bytes };
         self.entries.insert(key.clone(), entry);
         while let Some((&(expires_at, _), oldest_key)) = self.by_expiry.first_key_value()
-            && (expires_at <= now || self.bytes > MAX_CACHE_BYTES)
+            && (expires_at <= now || self.total_bytes > MAX_CACHE_BYTES)
         {
             self.remove(&oldest_key.clone());
         }
@@ -128,14 +128,14 @@ impl Cache {
     fn remove(&mut self, key: &Key) {
         if let Some(entry) = self.entries.remove(key) {
             self.by_expiry.remove(&entry.expiry);
-            self.bytes -= entry.bytes;
+            self.total_bytes -= entry.size_bytes;
         }
     }
 }
 
 /// The cache lifetime in seconds: the smallest TTL, or for a negative response that of the SOA
 /// record (RFC 2308, 5).
-fn lifetime(response: &Response) -> Option<u32> {
+fn cache_ttl(response: &Response) -> Option<u32> {
     let min_ttl = response.answers.iter().chain(&response.authorities).map(|r| r.ttl).min()?;
     if response.code == ResponseCode::NoError && !response.answers.is_empty() {
         return Some(min_ttl.min(MAX_TTL));

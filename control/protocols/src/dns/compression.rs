@@ -14,13 +14,13 @@ const FIXED_FIELDS_LEN: usize = 8;
 pub(super) struct Compressor {
     pub(super) bytes: Vec<u8>,
     /// The offset of each name and name suffix written so far, by its uncompressed bytes.
-    names: HashMap<Vec<u8>, u16>,
+    name_offsets: HashMap<Vec<u8>, u16>,
 }
 
 impl Compressor {
     /// Starts a message with its header and its uncompressed question.
     pub(super) fn new(header: &[u8], question: &[u8]) -> Option<Self> {
-        let mut message = Self { bytes: header.to_vec(), names: HashMap::new() };
+        let mut message = Self { bytes: header.to_vec(), name_offsets: HashMap::new() };
         let rest = message.push_name(question)?;
         message.bytes.extend(rest);
         Some(message)
@@ -61,13 +61,13 @@ impl Compressor {
         }
         let (mut suffix, rest) = uncompressed.split_at(end + 1);
         while let length @ 1.. = *suffix.first()? {
-            if let Some(offset) = self.names.get(suffix) {
+            if let Some(offset) = self.name_offsets.get(suffix) {
                 self.bytes.extend((POINTER_FLAG | offset).to_be_bytes());
                 return Some(rest);
             }
             let offset =
                 u16::try_from(self.bytes.len()).ok().filter(|offset| offset & POINTER_FLAG == 0);
-            self.names.extend(offset.map(|offset| (suffix.to_vec(), offset)));
+            self.name_offsets.extend(offset.map(|offset| (suffix.to_vec(), offset)));
             let (label, parent) = suffix.split_at(1 + usize::from(length));
             self.bytes.extend(label);
             suffix = parent;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ConnectionLimit {
-    pub(crate) total: usize,
-    pub(crate) per_client: usize,
+    pub(crate) max_total: usize,
+    pub(crate) max_per_client: usize,
 }
 
 /// The state of one open TCP connection, for choosing which to evict. `C` identifies the client.
@@ -26,22 +26,22 @@ pub(crate) struct Usage<C> {
 impl ConnectionLimit {
     /// The connection to close before `client` opens another, if any. Among the candidates, idle
     /// connections come first, and then the least recently active.
-    pub(crate) fn victim<K, C: Copy + Ord>(
+    pub(crate) fn select_eviction<K, C: Copy + Ord>(
         self,
         client: C,
         connections: impl Iterator<Item = (K, Usage<C>)> + Clone,
     ) -> Option<K> {
         let client_count = connections.clone().filter(|(_, usage)| usage.client == client).count();
-        if client_count < self.per_client && connections.clone().count() < self.total {
+        if client_count < self.max_per_client && connections.clone().count() < self.max_total {
             return None;
         }
         let mut counts = BTreeMap::from([(client, 1)]);
         for (_, usage) in connections.clone() {
             *counts.entry(usage.client).or_insert(0_usize) += 1;
         }
-        let rank =
+        let eviction_rank =
             |usage: &Usage<C>| (counts[&usage.client], !usage.is_busy, Reverse(usage.active_at));
-        connections.max_by_key(|(_, usage)| rank(usage)).map(|(key, _)| key)
+        connections.max_by_key(|(_, usage)| eviction_rank(usage)).map(|(key, _)| key)
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
             let (client, is_busy) = (letter.to_ascii_lowercase(), letter.is_uppercase());
             (index, Usage { client, is_busy, active_at: Duration::from_secs(index) })
         });
-        ConnectionLimit { total: 5, per_client: 3 }.victim(client, usages)
+        ConnectionLimit { max_total: 5, max_per_client: 3 }.select_eviction(client, usages)
     }
 
     #[test]

@@ -53,7 +53,7 @@ struct InFlightQuery<C, W> {
     /// The query's options for each upstream; `None` for an upstream that has failed.
     upstream_options: Vec<Option<QueryOptions>>,
     /// The number of upstreams that have been queried so far, in their configured order.
-    started_count: usize,
+    queried_upstreams: usize,
     waiters: Vec<(C, W)>,
     started_at: Duration,
 }
@@ -154,10 +154,10 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
             key,
             question: request.question.clone(),
             waiters: vec![(client, waiter)],
-            started_count: 0,
+            queried_upstreams: 0,
             started_at: now,
         };
-        self.timers.set(self.last_number, Some(query.advance(now)));
+        self.timers.set(self.last_number, Some(query.advance_failover(now)));
         self.in_flight.insert(self.last_number, query);
         QueryOutcome::Begun(self.last_number)
     }
@@ -168,7 +168,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         let Some(query) = self.in_flight.get(&query) else { return Vec::new() };
         let upstreams = query.key.upstreams.iter().zip(&query.upstream_options).enumerate();
         let messages =
-            upstreams.take(query.started_count).filter_map(|(upstream, (address, options))| {
+            upstreams.take(query.queried_upstreams).filter_map(|(upstream, (address, options))| {
                 Some((upstream, *address, query.message((*options)?).to_vec().ok()?))
             });
         messages.collect()
@@ -236,7 +236,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
             if now >= query.deadline() {
                 expired.push(QueryTimer::Over(number, self.finish(number)));
             } else {
-                self.timers.set(number, Some(query.advance(now)));
+                self.timers.set(number, Some(query.advance_failover(now)));
                 expired.push(QueryTimer::Again(number));
             }
         }
@@ -266,29 +266,29 @@ impl<C, W> InFlightQuery<C, W> {
     }
 
     /// Starts querying the upstreams whose failover delay has passed, and returns the time of the next timer.
-    fn advance(&mut self, now: Duration) -> Duration {
-        while self.next_start().is_some_and(|start| start <= now) {
-            self.started_count += 1;
+    fn advance_failover(&mut self, now: Duration) -> Duration {
+        while self.next_failover().is_some_and(|start| start <= now) {
+            self.queried_upstreams += 1;
         }
         let due = now.saturating_add(RETRANSMIT_INTERVAL).min(self.deadline());
-        self.next_start().map_or(due, |start| start.min(due))
+        self.next_failover().map_or(due, |start| start.min(due))
     }
 
     /// When to query the next upstream, unless a failure triggers that sooner; `None` if all upstreams have been queried.
-    fn next_start(&self) -> Option<Duration> {
+    fn next_failover(&self) -> Option<Duration> {
         let last_index = u32::try_from(self.upstream_options.len().checked_sub(1)?).ok()?;
         let next_index =
-            u32::try_from(self.started_count).ok().filter(|index| *index <= last_index)?;
+            u32::try_from(self.queried_upstreams).ok().filter(|index| *index <= last_index)?;
         let delay = FAILOVER_DELAY.min(FAILOVER_PERIOD / last_index.max(1));
         Some(self.started_at.saturating_add(delay * next_index))
     }
 
     /// Starts querying the next upstream if the most recently queried upstream has failed.
     fn skip_failed(&mut self) {
-        while self.started_count < self.upstream_options.len()
-            && matches!(self.upstream_options[..self.started_count], [.., None])
+        while self.queried_upstreams < self.upstream_options.len()
+            && matches!(self.upstream_options[..self.queried_upstreams], [.., None])
         {
-            self.started_count += 1;
+            self.queried_upstreams += 1;
         }
     }
 

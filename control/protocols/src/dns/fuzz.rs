@@ -70,16 +70,16 @@ fn process_response(bytes: &[u8]) {
         };
         let key = Key::new(Arc::new([SocketAddr::from(([192, 0, 2, 53], 53))]), &request);
         let mut forwarder = Forwarder::new(1);
-        let ask = |forwarder: &mut Forwarder<u8, ()>| {
+        let submit_query = |forwarder: &mut Forwarder<u8, ()>| {
             forwarder.ask(key.clone(), &request, (0, ()), &mut || 7, Duration::ZERO)
         };
-        assert!(matches!(ask(&mut forwarder), QueryOutcome::Begun(1)));
+        assert!(matches!(submit_query(&mut forwarder), QueryOutcome::Begun(1)));
         let outcome = forwarder.hear(1, 0, (bytes, is_stream), Duration::ZERO);
         let UpstreamOutcome::Over(_, response) = outcome else { continue };
         let respond =
             |response: Response| assert_valid(&request.respond(response), &query_bytes, 512);
         respond(response);
-        if let QueryOutcome::Known((), response) = ask(&mut forwarder) {
+        if let QueryOutcome::Known((), response) = submit_query(&mut forwarder) {
             respond(response);
         }
     }

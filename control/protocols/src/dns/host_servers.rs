@@ -28,7 +28,7 @@ pub(super) struct HostServers {
     /// The addresses at which other programs have bound UDP port 53.
     bound_addresses: Vec<IpAddr>,
     /// Whether each gateway address is assigned to this host, cached since the last refresh.
-    is_local: HashMap<IpAddr, bool>,
+    local_gateways: HashMap<IpAddr, bool>,
     next_refresh: Duration,
 }
 
@@ -70,7 +70,7 @@ impl HostServers {
         let addresses =
             sockets.filter(|socket| socket.port() == DNS_PORT).map(|socket| socket.ip());
         self.bound_addresses = addresses.filter(|address| !is_published(model, *address)).collect();
-        self.is_local.clear();
+        self.local_gateways.clear();
     }
 
     fn server_at(&mut self, gateway: IpAddr, helper: &PrivilegedHelper) -> Option<HostServer> {
@@ -81,8 +81,8 @@ impl HostServers {
             return None;
         }
         let address = SocketAddr::new(gateway, DNS_PORT);
-        let check = || helper.ask(move || is_local(address)).unwrap_or(false);
-        let is_local = *self.is_local.entry(gateway).or_insert_with(check);
+        let check_local = || helper.ask(move || is_local(address)).unwrap_or(false);
+        let is_local = *self.local_gateways.entry(gateway).or_insert_with(check_local);
         is_local.then_some(HostServer { address, is_wildcard })
     }
 }

@@ -88,13 +88,13 @@ pub struct Counters {
     cache_entries: AtomicUsize,
     in_flight: AtomicUsize,
     /// Containers with a listener at 127.0.0.11.
-    containers: AtomicUsize,
+    listener_count: AtomicUsize,
 }
 
 impl Counters {
     /// The current numbers of cached responses, in-flight queries and containers with a listener.
     pub fn now(&self) -> [usize; 3] {
-        [&self.cache_entries, &self.in_flight, &self.containers]
+        [&self.cache_entries, &self.in_flight, &self.listener_count]
             .map(|gauge| gauge.load(Ordering::Relaxed))
     }
 }
@@ -108,7 +108,7 @@ enum Command {
 /// The control thread's handle on the DNS thread. Dropping it stops the thread.
 pub struct DnsServer {
     commands: Sender<Command>,
-    bell: Arc<Bell>,
+    waker: Arc<Bell>,
     thread: Option<JoinHandle<()>>,
     counters: Arc<Counters>,
 }
@@ -118,10 +118,10 @@ impl DnsServer {
     /// end of the gateway channel.
     pub fn start(host: Arc<Bell>) -> io::Result<(Self, DnsClientEnd)> {
         let poll = Poll::new()?;
-        let bell: Arc<Bell> = Arc::new(Doorbell::new(Waker::new(poll.registry(), WAKER)?));
+        let waker: Arc<Bell> = Arc::new(Doorbell::new(Waker::new(poll.registry(), WAKER)?));
         let (commands, receiver) = channel();
-        let (client_end, server_end) = gateway_channel::open(host, Arc::clone(&bell));
-        let (counters, thread_bell) = (Arc::<Counters>::default(), Arc::clone(&bell));
+        let (client_end, server_end) = gateway_channel::open(host, Arc::clone(&waker));
+        let (counters, thread_bell) = (Arc::<Counters>::default(), Arc::clone(&waker));
         let thread_counters = Arc::clone(&counters);
         let helper = PrivilegedHelper::start()?;
         let thread = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
@@ -129,7 +129,7 @@ impl DnsServer {
             server::Server::new(poll, receiver, server_end, thread_counters, helper)
                 .run(&thread_bell, Instant::now());
         })?;
-        Ok((Self { commands, bell, thread: Some(thread), counters }, client_end))
+        Ok((Self { commands, waker, thread: Some(thread), counters }, client_end))
     }
 
     /// Sends configuration changes to the DNS thread. `model` is the state after the changes.
@@ -145,7 +145,7 @@ impl DnsServer {
     /// Errors are ignored: a thread that has exited needs no commands.
     fn send_command(&self, command: Command) {
         let _ = self.commands.send(command);
-        let _ = self.bell.ring();
+        let _ = self.waker.ring();
     }
 }
 

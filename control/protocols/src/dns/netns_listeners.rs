@@ -49,7 +49,7 @@ pub(super) struct NetnsListener {
 impl NetnsListeners {
     pub(super) fn apply(&mut self, change: &Change) {
         match change {
-            _ if change.is_of_host_port() => return,
+            _ if change.affects_host_port() => return,
             Change::EndpointAdded(endpoint) => self.add(endpoint),
             Change::EndpointRemoved(endpoint) => self.remove(endpoint),
             Change::EndpointChanged { old, new } => {
@@ -63,7 +63,7 @@ impl NetnsListeners {
     }
 
     /// The time of the next scan; `None` without containers.
-    pub(super) fn due(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
         (!self.endpoints_by_netns.is_empty() || !self.by_number.is_empty())
             .then_some(self.next_scan)
     }
@@ -87,9 +87,9 @@ impl NetnsListeners {
     ) -> Vec<SegmentId> {
         let endpoints_in_netns = || {
             zones.network(segment).filter(|network| network.spec.anti_spoof)?;
-            let resident =
+            let client_endpoint =
                 zones.model().resident(segment, &BackendTarget::Address(client, None))?;
-            let spec = &resident.endpoint?.spec;
+            let spec = &client_endpoint.endpoint?.spec;
             let netns = spec.device.netns().filter(|_| spec.name.starts_with(PODMAN_PREFIX))?;
             self.endpoints_by_netns.get(&netns.to_string())
         };
@@ -108,8 +108,8 @@ impl NetnsListeners {
     ) {
         let started_at = Instant::now();
         let paths: Vec<String> = self.endpoints_by_netns.keys().cloned().collect();
-        let netns_ids = helper.ask(move || identities(&paths)).unwrap_or_default();
-        let is_complete = netns_ids.iter().all(Result::is_ok);
+        let netns_ids = helper.ask(move || netns_identities(&paths)).unwrap_or_default();
+        let all_netns_exist = netns_ids.iter().all(Result::is_ok);
         let namespaces = self.existing_namespaces(netns_ids, zones);
         for (_, number) in self.numbers.extract_if(|id, _| !namespaces.contains_key(id)) {
             self.by_number.remove(&number);
@@ -138,7 +138,7 @@ impl NetnsListeners {
         }
         let interval = match opened_count {
             MAX_OPENS_PER_SCAN => Duration::ZERO,
-            0 if is_complete => IDLE_SCAN_INTERVAL,
+            0 if all_netns_exist => IDLE_SCAN_INTERVAL,
             _ => SCAN_INTERVAL,
         };
         self.next_scan = now + interval.max(pause_after(started_at.elapsed()));
@@ -197,7 +197,7 @@ fn open_sockets(helper: &PrivilegedHelper, path: String) -> Result<NetnsSockets,
 }
 
 /// The identity of each namespace; `None` for heddle's own.
-fn identities(paths: &[String]) -> Vec<Result<Option<Identity>, netns::Error>> {
+fn netns_identities(paths: &[String]) -> Vec<Result<Option<Identity>, netns::Error>> {
     let host_netns = identity_of("/proc/self/ns/net").ok();
     let exclude_host_netns = |id| (Some(id) != host_netns).then_some(id);
     paths.iter().map(|path| identity_of(path).map(exclude_host_netns)).collect()

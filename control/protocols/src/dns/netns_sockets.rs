@@ -28,7 +28,7 @@ const SOCKET_FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLO
 
 pub(super) struct NetnsSockets {
     /// Receives queries; [`NetnsSockets::send_to`] sends the responses.
-    pub(super) datagrams: UdpSocket,
+    pub(super) udp_socket: UdpSocket,
     pub(super) listener: TcpListener,
     /// The redirect, and a send-only raw socket for responses from port 53. `None` if the sockets
     /// are bound to that port.
@@ -56,7 +56,7 @@ impl NetnsSockets {
     pub(super) fn register(&mut self, registry: &Registry, number: usize) {
         let [udp, tcp] =
             [SocketKind::Datagrams, SocketKind::Listener].map(|kind| kind.token(number));
-        let udp = registry.register(&mut self.datagrams, udp, Interest::READABLE);
+        let udp = registry.register(&mut self.udp_socket, udp, Interest::READABLE);
         if let Err(error) = udp.and(registry.register(&mut self.listener, tcp, Interest::READABLE))
         {
             tracing::warn!(%error, "cannot poll a container's DNS sockets; its queries will not be answered");
@@ -65,7 +65,7 @@ impl NetnsSockets {
 
     pub(super) fn send_to(&self, message: &[u8], client: SocketAddr) -> io::Result<usize> {
         let Some((_, raw_fd)) = &self.redirect else {
-            return self.datagrams.send_to(message, client);
+            return self.udp_socket.send_to(message, client);
         };
         let mut packet = vec![0; udp::headers_len(client) + message.len()];
         udp::write_packet(&mut packet, RESOLVER_ADDRESS.into(), client, message);
@@ -76,15 +76,15 @@ impl NetnsSockets {
         let sockets = Self::bind(0)?;
         let (family, protocol) = (AddressFamily::INET, Some(ipproto::RAW));
         let raw_fd = net::socket_with(family, SocketType::RAW, SOCKET_FLAGS, protocol)?;
-        let (udp, tcp) = (sockets.datagrams.as_fd(), sockets.listener.as_fd());
+        let (udp, tcp) = (sockets.udp_socket.as_fd(), sockets.listener.as_fd());
         let redirect = Redirect::attach(netns, RESOLVER_ADDRESS, udp, tcp)?;
         Ok(Self { redirect: Some((redirect, raw_fd)), ..sockets })
     }
 
     fn open_on_port_53(cause: &io::Error) -> io::Result<Self> {
-        static WARNING: Once = Once::new();
+        static WARN_ONCE: Once = Once::new();
         let sockets = Self::bind(RESOLVER_ADDRESS.port())?;
-        WARNING.call_once(|| {
+        WARN_ONCE.call_once(|| {
             tracing::warn!(
                 error = %cause,
                 "cannot attach a BPF sk_lookup program, so heddle binds 127.0.0.11:53 in containers; \
@@ -100,8 +100,8 @@ impl NetnsSockets {
         // If this fails, the socket keeps the default buffer size and may drop bursts of queries.
         let _ = sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES);
         net::listen(&tcp, BACKLOG)?;
-        let datagrams = UdpSocket::from_std(udp.into());
-        Ok(Self { datagrams, listener: TcpListener::from_std(tcp.into()), redirect: None })
+        let udp_socket = UdpSocket::from_std(udp.into());
+        Ok(Self { udp_socket, listener: TcpListener::from_std(tcp.into()), redirect: None })
     }
 }
 

@@ -104,7 +104,7 @@ impl ResolvConf {
 pub(super) struct SystemResolvers {
     upstreams: Arc<[SocketAddr]>,
     /// The unusable `nameserver` lines that have already been logged.
-    unusable: Vec<UnusableLine>,
+    logged_lines: Vec<UnusableLine>,
     next_reload: Duration,
 }
 
@@ -127,12 +127,12 @@ impl SystemResolvers {
     }
 
     fn update(&mut self, ResolvConf { servers, unusable }: ResolvConf) {
-        if unusable != self.unusable {
+        if unusable != self.logged_lines {
             for line in unusable.iter().take(MAX_WARNINGS) {
                 tracing::warn!("ignoring a name server in {}: {line}", ResolvConf::PATH);
             }
         }
-        (self.upstreams, self.unusable) = (servers.into(), unusable);
+        (self.upstreams, self.logged_lines) = (servers.into(), unusable);
     }
 }
 
@@ -178,9 +178,9 @@ fn parse_ipv6(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<Sock
     let (address, zone) = word.split_once('%').unwrap_or((word, ""));
     let address: Ipv6Addr = address.parse().ok()?;
     let numeric_zone = || zone.parse().ok().filter(|_| !zone.starts_with('+'));
-    let scope =
+    let scope_id =
         address.is_unicast_link_local().then(|| index_of(zone).or_else(numeric_zone)).flatten();
-    Some(SocketAddrV6::new(address, DNS_PORT, 0, scope.unwrap_or(0)).into())
+    Some(SocketAddrV6::new(address, DNS_PORT, 0, scope_id.unwrap_or(0)).into())
 }
 
 fn lacks_zone(server: SocketAddr) -> bool {

@@ -51,8 +51,8 @@ pub(super) struct Server {
     helper: PrivilegedHelper,
     random: RandomPool,
     /// Sources that used up their poll budget and may have more input.
-    backlog: Vec<Token>,
-    last_connection: usize,
+    pending_tokens: Vec<Token>,
+    last_conn_id: usize,
     running: bool,
 }
 
@@ -111,8 +111,8 @@ impl Server {
             host_servers: HostServers::default(),
             helper,
             random: RandomPool::default(),
-            backlog: Vec::new(),
-            last_connection: 0,
+            pending_tokens: Vec::new(),
+            last_conn_id: 0,
             running: true,
         }
     }
@@ -124,17 +124,17 @@ impl Server {
         let mut events = Events::with_capacity(256);
         while self.running {
             let now = origin.elapsed();
-            let mut busy = self.poll_once(now);
+            let mut has_work = self.poll_once(now);
             let sleep_guard = bell.prepare();
             // Poll again after setting the sleep flag: work that is queued later wakes this thread.
-            busy = busy || self.poll_once(now);
-            let poll_timeout = if busy { Some(Duration::ZERO) } else { self.poll_timeout(now) };
+            has_work = has_work || self.poll_once(now);
+            let poll_timeout = if has_work { Some(Duration::ZERO) } else { self.poll_timeout(now) };
             // Treat an interrupted poll as one without events.
             let _ = self.poll.poll(&mut events, poll_timeout);
             drop(sleep_guard);
             let now = origin.elapsed();
             let ready_tokens: Vec<Token> = events.iter().map(|event| event.token()).collect();
-            for token in std::mem::take(&mut self.backlog).into_iter().chain(ready_tokens) {
+            for token in std::mem::take(&mut self.pending_tokens).into_iter().chain(ready_tokens) {
                 self.handle_event(token, now);
             }
         }
@@ -142,9 +142,9 @@ impl Server {
 
     /// Processes commands, gateway queries and timers. Returns whether there was any work.
     fn poll_once(&mut self, now: Duration) -> bool {
-        let mut busy = !self.backlog.is_empty();
+        let mut has_work = !self.pending_tokens.is_empty();
         while let Ok(command) = self.commands.try_recv() {
-            busy = true;
+            has_work = true;
             match command {
                 Command::Update(changes, model) => {
                     changes.iter().for_each(|change| self.listeners.apply(change));
@@ -157,7 +157,7 @@ impl Server {
             let Ok(GatewayMessage { visitor, message }) = self.dns_channel.questions.pop() else {
                 break;
             };
-            busy = true;
+            has_work = true;
             if let Some(segment) = self.zones.segment(visitor.host) {
                 let client = ClientKey::Address(segment, visitor.client.ip());
                 let scope = self.listeners.gateway_scope(&self.zones, segment, visitor.client.ip());
@@ -166,7 +166,7 @@ impl Server {
         }
         self.dns_channel.answers.ring();
         self.run_timers(now);
-        busy
+        has_work
     }
 
     fn run_timers(&mut self, now: Duration) {
@@ -178,17 +178,17 @@ impl Server {
                 }
             }
         }
-        if self.listeners.due().is_some_and(|due| due <= now) {
+        if self.listeners.next_deadline().is_some_and(|due| due <= now) {
             self.listeners.scan(&self.helper, &self.zones, self.poll.registry(), now);
             self.expire_connections(now);
         }
         self.counters.cache_entries.store(self.forwarder.cache().len(), Relaxed);
         self.counters.in_flight.store(self.forwarder.under_way(), Relaxed);
-        self.counters.containers.store(self.listeners.len(), Relaxed);
+        self.counters.listener_count.store(self.listeners.len(), Relaxed);
     }
 
     fn poll_timeout(&self, now: Duration) -> Option<Duration> {
-        let due = self.forwarder.due().into_iter().chain(self.listeners.due()).min();
+        let due = self.forwarder.due().into_iter().chain(self.listeners.next_deadline()).min();
         due.map(|due| due.saturating_sub(now))
     }
 
@@ -203,7 +203,7 @@ impl Server {
             (SocketKind::Upstream, socket) => self.read_upstream(socket, now),
         };
         if has_more {
-            self.backlog.push(token);
+            self.pending_tokens.push(token);
         }
     }
 
@@ -212,7 +212,7 @@ impl Server {
         let mut bytes = [0; 4096];
         for _ in 0..POLL_BUDGET {
             let Some(container) = self.listeners.find(number) else { return false };
-            let Ok((length, client)) = container.sockets.datagrams.recv_from(&mut bytes) else {
+            let Ok((length, client)) = container.sockets.udp_socket.recv_from(&mut bytes) else {
                 return false;
             };
             let (scope, recipient) = (container.scope.clone(), Recipient::Datagram(number, client));

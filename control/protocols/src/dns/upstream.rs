@@ -19,9 +19,9 @@ type UpstreamRead = io::Result<(Vec<Vec<u8>>, bool)>;
 
 #[derive(Default)]
 pub(super) struct Sockets {
-    by_number: HashMap<usize, (UpstreamKey, Socket)>,
+    sockets_by_id: HashMap<usize, (UpstreamKey, Socket)>,
     by_query: HashMap<u64, Vec<usize>>,
-    last_number: usize,
+    last_socket_id: usize,
 }
 
 enum Socket {
@@ -75,7 +75,7 @@ impl Sockets {
 
     /// The messages received on a socket, and whether it is TCP; `None` if it is closed.
     pub(super) fn read(&mut self, number: usize) -> Option<(UpstreamKey, UpstreamRead)> {
-        let (key, socket) = self.by_number.get_mut(&number)?;
+        let (key, socket) = self.sockets_by_id.get_mut(&number)?;
         let result = match socket {
             Socket::Datagrams(socket) => receive(socket).map(|messages| (messages, false)),
             Socket::Stream(connection) => {
@@ -95,25 +95,25 @@ impl Sockets {
 
     pub(super) fn close(&mut self, query: u64) {
         for number in self.by_query.remove(&query).into_iter().flatten() {
-            self.by_number.remove(&number);
+            self.sockets_by_id.remove(&number);
         }
     }
 
     fn sockets_of(&self, key: UpstreamKey) -> impl Iterator<Item = &Socket> {
-        let numbers = self.by_query.get(&key.0).into_iter().flatten();
-        let sockets = numbers.filter_map(|number| self.by_number.get(number));
+        let socket_ids = self.by_query.get(&key.0).into_iter().flatten();
+        let sockets = socket_ids.filter_map(|number| self.sockets_by_id.get(number));
         sockets.filter(move |(socket_key, _)| *socket_key == key).map(|(_, socket)| socket)
     }
 
     fn next_token(&mut self) -> mio::Token {
-        self.last_number += 1;
-        SocketKind::Upstream.token(self.last_number)
+        self.last_socket_id += 1;
+        SocketKind::Upstream.token(self.last_socket_id)
     }
 
     /// Stores a socket under the most recently allocated poll token.
     fn insert(&mut self, key: UpstreamKey, socket: Socket) {
-        self.by_query.entry(key.0).or_default().push(self.last_number);
-        self.by_number.insert(self.last_number, (key, socket));
+        self.by_query.entry(key.0).or_default().push(self.last_socket_id);
+        self.sockets_by_id.insert(self.last_socket_id, (key, socket));
     }
 }
 

@@ -19,7 +19,7 @@ pub struct Zones {
     model: Model,
     zones: HashMap<SegmentId, Zone>,
     /// Maps each network's gateway port to the network's segment.
-    hosts: HashMap<PortId, SegmentId>,
+    segments_by_port: HashMap<PortId, SegmentId>,
 }
 
 #[derive(Default)]
@@ -81,7 +81,7 @@ impl Zones {
 
     /// The network in which heddle's host stack has this port.
     pub fn segment(&self, host: PortId) -> Option<SegmentId> {
-        self.hosts.get(&host).copied()
+        self.segments_by_port.get(&host).copied()
     }
 
     pub(super) fn model(&self) -> &Model {
@@ -124,8 +124,8 @@ impl Zones {
     /// it to a physical LAN.
     pub fn owns(&self, scope: &[SegmentId], address: IpAddr) -> bool {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
-        let mut owned_networks = networks.filter(|network| network.spec.parent.is_none());
-        owned_networks.any(|network| network.spec.subnet_of(address).is_some())
+        let mut parentless_networks = networks.filter(|network| network.spec.parent.is_none());
+        parentless_networks.any(|network| network.spec.subnet_of(address).is_some())
     }
 
     /// The upstream resolvers of the first network in `scope` that is not internal and has any.
@@ -139,8 +139,8 @@ impl Zones {
 
     /// The whole index as sorted lines of text.
     #[cfg(any(test, feature = "testing"))]
-    pub fn print(&self) -> Vec<String> {
-        let hosts = self.hosts.iter().map(|host| format!("{host:?}"));
+    pub fn dump_lines(&self) -> Vec<String> {
+        let hosts = self.segments_by_port.iter().map(|host| format!("{host:?}"));
         let mut lines: Vec<String> = hosts.collect();
         for (segment, Zone { network, names, vips }) in &self.zones {
             lines.push(format!("{segment:?} {network:?}"));
@@ -162,16 +162,16 @@ impl Zones {
             Change::NetworkAdded(network) | Change::NetworkChanged { new: network, .. }
                 if network.trunk.is_none() =>
             {
-                self.hosts.insert(network.host, network.id);
+                self.segments_by_port.insert(network.host, network.id);
                 self.zones.entry(network.id).or_default().network = Some(Arc::clone(&network));
                 return;
             }
             Change::NetworkRemoved(network) => {
-                self.hosts.remove(&network.host);
+                self.segments_by_port.remove(&network.host);
                 self.zones.entry(network.id).or_default().network = None;
                 return self.remove_if_empty(network.id);
             }
-            _ if change.is_of_host_port() => return,
+            _ if change.affects_host_port() => return,
             Change::EndpointAdded(new) => (None, Some(Endpoint(new))),
             Change::EndpointRemoved(old) => (Some(Endpoint(old)), None),
             Change::EndpointChanged { old, new } => (Some(Endpoint(old)), Some(Endpoint(new))),

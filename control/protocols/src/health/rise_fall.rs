@@ -13,7 +13,7 @@ pub struct RiseFall {
     due: Duration,
     is_up: bool,
     /// Consecutive results that contradict `is_up`.
-    contrary_results: u32,
+    opposite_streak: u32,
 }
 
 impl RiseFall {
@@ -22,7 +22,7 @@ impl RiseFall {
     pub fn new(rule: &Health, is_up: bool, seed: u32, now: Duration) -> Self {
         let interval = rule.interval.duration();
         let due = now.saturating_add(interval.mul_f64(f64::from(seed) / f64::from(u32::MAX)));
-        Self { interval, rise: rule.rise, fall: rule.fall, due, is_up, contrary_results: 0 }
+        Self { interval, rise: rule.rise, fall: rule.fall, due, is_up, opposite_streak: 0 }
     }
 
     /// The time of the next check.
@@ -46,12 +46,12 @@ impl RiseFall {
     /// Records the result of a check.
     pub fn hear(&mut self, has_passed: bool) {
         if has_passed == self.is_up {
-            self.contrary_results = 0;
+            self.opposite_streak = 0;
             return;
         }
-        self.contrary_results += 1;
-        if self.contrary_results >= if has_passed { self.rise } else { self.fall } {
-            (self.is_up, self.contrary_results) = (has_passed, 0);
+        self.opposite_streak += 1;
+        if self.opposite_streak >= if has_passed { self.rise } else { self.fall } {
+            (self.is_up, self.opposite_streak) = (has_passed, 0);
         }
     }
 }

@@ -98,8 +98,8 @@ impl ControlEventSenders {
         }
         let mut offload = packet.offload;
         checksum::complete(packet.data_mut(), &mut offload).map_err(|_| BAD_OFFLOAD)?;
-        let heard = membership::parse(packet.data()).ok_or(drops::BAD_MEMBERSHIP)?;
-        self.memberships.send(MembershipEvent { host, from, heard })
+        let received = membership::parse(packet.data()).ok_or(drops::BAD_MEMBERSHIP)?;
+        self.memberships.send(MembershipEvent { host, from, heard: received })
     }
 }
 
@@ -127,7 +127,7 @@ impl Outbox {
     /// Sends as many frames as fit. Returns whether it sent any.
     pub(super) fn send(&mut self, output: &mut StackOutput) -> bool {
         let queued_count = self.0.len();
-        while output.has_room()
+        while output.ring_has_space()
             && let Some(Outgoing { host, to, frame }) = self.0.pop_front()
         {
             let Ok(packet) = Packet::holding(&mut output.pool, host, &frame) else { break };

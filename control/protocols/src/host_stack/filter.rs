@@ -25,7 +25,7 @@ pub(super) struct FrameInfo<'f> {
 
 impl FrameInfo<'_> {
     /// The source and the destination of an unfragmented TCP or UDP packet.
-    pub(super) fn sockets(&self) -> Option<[SocketAddr; 2]> {
+    pub(super) fn socket_addresses(&self) -> Option<[SocketAddr; 2]> {
         let has_ports = matches!(self.class, Class::Tcp | Class::Udp | Class::DnsQuery);
         let ([source, destination], &[a, b, c, d]) = (self.addresses?, self.payload.first_chunk()?);
         let socket = |address, port| SocketAddr::new(address, u16::from_be_bytes(port));
@@ -34,19 +34,19 @@ impl FrameInfo<'_> {
 }
 
 /// Classifies a frame; `None` if the stack must not receive it.
-pub(super) fn inspect<'f>(config: &GatewayConfig, frame: &'f [u8]) -> Option<FrameInfo<'f>> {
+pub(super) fn classify<'f>(config: &GatewayConfig, frame: &'f [u8]) -> Option<FrameInfo<'f>> {
     let ethernet = EthernetFrame::new_checked(frame).ok()?;
     let (class, addresses, payload) = match ethernet.ethertype() {
         EthernetProtocol::Arp => {
             ArpPacket::new_checked(ethernet.payload()).ok()?;
             (Class::Neighbor, None, &[][..])
         }
-        EthernetProtocol::Ipv4 => inspect_ipv4(ethernet.payload())?,
-        EthernetProtocol::Ipv6 => inspect_ipv6(ethernet.payload())?,
+        EthernetProtocol::Ipv4 => classify_ipv4(ethernet.payload())?,
+        EthernetProtocol::Ipv6 => classify_ipv6(ethernet.payload())?,
         EthernetProtocol::Unknown(_) => return None,
     };
     let mut info = FrameInfo { mac: MacAddr(ethernet.src_addr().0), class, addresses, payload };
-    if class == Class::Udp && info.sockets().is_some_and(|[_, to]| to.port() == DNS_PORT) {
+    if class == Class::Udp && info.socket_addresses().is_some_and(|[_, to]| to.port() == DNS_PORT) {
         info.class = Class::DnsQuery;
     }
     let is_valid = addresses.is_none_or(|[source, _]| is_on_link(config, source));
@@ -56,7 +56,7 @@ pub(super) fn inspect<'f>(config: &GatewayConfig, frame: &'f [u8]) -> Option<Fra
 /// A parsed IP packet's traffic class, source and destination addresses, and payload.
 type ParsedIpPacket<'p> = (Class, Option<[IpAddr; 2]>, &'p [u8]);
 
-fn inspect_ipv4(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
+fn classify_ipv4(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
     let ip = Ipv4Packet::new_checked(packet).ok()?;
     let class = match ip.next_header() {
         _ if ip.more_frags() || ip.frag_offset() != 0 => Class::Fragment,
@@ -70,7 +70,7 @@ fn inspect_ipv4(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
     Some((class, Some([ip.src_addr().into(), ip.dst_addr().into()]), ip.payload()))
 }
 
-fn inspect_ipv6(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
+fn classify_ipv6(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
     let ip = Ipv6Packet::new_checked(packet).ok()?;
     let class = match ip.next_header() {
         IpProtocol::Icmpv6 if matches!(ip.payload(), [133..=137, ..]) => Class::Neighbor,

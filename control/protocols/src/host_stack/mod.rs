@@ -113,28 +113,28 @@ pub struct Counters {
 #[derive(Debug)]
 pub struct Wiring {
     poll: Poll,
-    bell: Arc<Bell>,
-    punted: Vec<Consumer<Punted>>,
+    waker: Arc<Bell>,
+    punt_rings: Vec<Consumer<Punted>>,
 }
 
 impl Wiring {
     /// Creates the waker, without any rings.
     pub fn new() -> io::Result<Self> {
         let poll = Poll::new()?;
-        let bell = Arc::new(Doorbell::new(Waker::new(poll.registry(), Token(0))?));
-        Ok(Self { poll, bell, punted: Vec::new() })
+        let waker = Arc::new(Doorbell::new(Waker::new(poll.registry(), Token(0))?));
+        Ok(Self { poll, waker, punt_rings: Vec::new() })
     }
 
     /// The host thread's waker.
     pub fn bell(&self) -> Arc<Bell> {
-        Arc::clone(&self.bell)
+        Arc::clone(&self.waker)
     }
 
     /// Adds a punt ring for one worker, and returns its sender.
     pub fn way(&mut self) -> RingSender<Punted> {
         let (ring, punted) = RingBuffer::new(PUNT_RING_CAPACITY);
-        self.punted.push(punted);
-        RingSender::new(ring, Some(Arc::clone(&self.bell)))
+        self.punt_rings.push(punted);
+        RingSender::new(ring, Some(Arc::clone(&self.waker)))
     }
 }
 
@@ -186,13 +186,13 @@ impl Host {
         dns_channel: Option<DnsClientEnd>,
         origin: Instant,
     ) -> io::Result<Self> {
-        let Wiring { poll, bell: host_bell, punted } = wiring;
+        let Wiring { poll, waker: host_bell, punt_rings } = wiring;
         let (commands, receiver) = channel();
         let ((membership_sender, memberships), (probe_sender, probes)) =
             (event_channel(), event_channel());
         let event_senders =
             ControlEventSenders { memberships: membership_sender, probes: probe_sender };
-        let mut stack = Stack::new(pool, punted, ring, receiver, Some(event_senders));
+        let mut stack = Stack::new(pool, punt_rings, ring, receiver, Some(event_senders));
         stack.output.dns_channel = dns_channel;
         let doorbell = Arc::clone(&host_bell);
         let thread = std::thread::Builder::new().name("host".to_owned()).spawn(move || {

@@ -57,7 +57,7 @@ pub(super) struct Network {
 struct IpStack {
     interface: Interface,
     sockets: SocketSet<'static>,
-    due: Option<Instant>,
+    next_poll: Option<Instant>,
 }
 
 impl Network {
@@ -126,11 +126,11 @@ impl Network {
 
     /// Delivers a frame that passes the ingress filter and its class's quota.
     fn accept(&mut self, frame: &[u8], output: &mut StackOutput, now: Nanos) -> Result<(), Reason> {
-        let info = filter::inspect(&self.config, frame).ok_or(drops::UNANSWERABLE)?;
-        if !self.quotas.admits(info.class, now) {
+        let info = filter::classify(&self.config, frame).ok_or(drops::UNANSWERABLE)?;
+        if !self.quotas.try_admit(info.class, now) {
             return Err(drops::PUNT_LIMIT);
         }
-        let dns_sockets = self.dns_sockets(&info, output);
+        let dns_sockets = self.dns_addresses(&info, output);
         if let Some(sockets) = dns_sockets.filter(|_| info.class == Class::DnsQuery)
             && self.relay_udp_query(frame, &info, sockets, output).is_some()
         {
@@ -158,22 +158,22 @@ impl Network {
 
     /// Runs health checks and expired timers. Returns whether there was any work.
     pub(super) fn run_timers(&mut self, output: &mut StackOutput, now: Nanos) -> bool {
-        let has_checked = self.run_health_checks(output, now);
-        let has_timeout = self.streams.due().is_some_and(|due| Nanos::from(due) <= now);
-        if has_timeout {
+        let ran_checks = self.run_health_checks(output, now);
+        let has_timed_out = self.streams.due().is_some_and(|due| Nanos::from(due) <= now);
+        if has_timed_out {
             self.poll_streams(output, now);
         }
         let now = to_smoltcp_time(now);
-        let is_due = |ip_stack: &&mut IpStack| ip_stack.due.is_some_and(|due| due <= now);
+        let is_due = |ip_stack: &&mut IpStack| ip_stack.next_poll.is_some_and(|due| due <= now);
         let Some(ip_stack) = self.ip_stack.as_deref_mut().filter(is_due) else {
-            return has_checked || has_timeout;
+            return ran_checks || has_timed_out;
         };
         ip_stack.send(&mut output.phy(self.port, &self.config, &self.counters), now);
         true
     }
 
-    pub(super) fn due(&self) -> Option<Nanos> {
-        let due = self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.due);
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        let due = self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.next_poll);
         let due = due
             .map(|due| Nanos(u64::try_from(due.total_micros()).unwrap_or(0).saturating_mul(1000)));
         let other_timers = self.probes.due().into_iter().chain(self.streams.due());
@@ -202,7 +202,7 @@ impl IpStack {
                 let _ = addresses.push(net);
             }
         });
-        Box::new(Self { interface, sockets: SocketSet::new(Vec::new()), due: None })
+        Box::new(Self { interface, sockets: SocketSet::new(Vec::new()), next_poll: None })
     }
 
     fn deliver<'a>(&mut self, frame: &'a [u8], phy: &mut Phy<'a>, now: Instant) {
@@ -213,10 +213,10 @@ impl IpStack {
 
     /// Sends pending fragments and socket output.
     fn send(&mut self, phy: &mut Phy<'_>, now: Instant) {
-        let Self { interface, sockets, due } = self;
+        let Self { interface, sockets, next_poll } = self;
         for _ in 0..MAX_EGRESS_POLLS {
-            *due = interface.poll_at(now, sockets);
-            if due.is_none_or(|due| due > now) {
+            *next_poll = interface.poll_at(now, sockets);
+            if next_poll.is_none_or(|due| due > now) {
                 break;
             }
             interface.poll_egress(now, phy, sockets);

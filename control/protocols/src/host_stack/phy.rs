@@ -17,18 +17,18 @@ use crate::dns::gateway_channel::{DnsClientEnd, GatewayMessage};
 pub(super) struct StackOutput {
     pub(super) pool: Pool,
     ring: Producer<WorkerMessage>,
-    /// Whether anything was sent since the last [`StackOutput::take_sent`].
+    /// Whether anything was sent since the last [`StackOutput::take_sent_flag`].
     has_sent: bool,
     /// A buffer for GSO segments, and for frames that are dropped for lack of packet memory.
     pub(super) scratch: Vec<u8>,
     pub(super) dns_channel: Option<DnsClientEnd>,
-    last_number: u64,
+    last_unique_id: u64,
 }
 
 impl StackOutput {
     pub(super) fn new(pool: Pool, ring: Producer<WorkerMessage>) -> Self {
         let scratch = vec![0; SCRATCH_LEN];
-        Self { pool, ring, has_sent: false, scratch, dns_channel: None, last_number: 0 }
+        Self { pool, ring, has_sent: false, scratch, dns_channel: None, last_unique_id: 0 }
     }
 
     /// The smoltcp device for the network with this host stack port.
@@ -44,16 +44,16 @@ impl StackOutput {
 
     /// A unique number for a network or connection, so that a late DNS response cannot reach a newer one that has replaced it.
     pub(super) fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+        self.last_unique_id += 1;
+        self.last_unique_id
     }
 
     /// Whether the worker must be woken. Clears the flag.
-    pub(super) fn take_sent(&mut self) -> bool {
+    pub(super) fn take_sent_flag(&mut self) -> bool {
         std::mem::take(&mut self.has_sent)
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn ring_has_space(&self) -> bool {
         !self.ring.is_full()
     }
 

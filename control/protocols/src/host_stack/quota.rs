@@ -34,7 +34,7 @@ impl Quotas {
     }
 
     /// Whether the class's rate admits one more packet, which is then counted.
-    pub(super) fn admits(&self, class: Class, now: Nanos) -> bool {
+    pub(super) fn try_admit(&self, class: Class, now: Nanos) -> bool {
         self.0[class as usize].admits(now)
     }
 }

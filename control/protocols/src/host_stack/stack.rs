@@ -83,40 +83,40 @@ impl Stack {
         let mut events = Events::with_capacity(1);
         while self.running {
             if self.poll_once(Nanos::from(origin.elapsed())) {
-                self.wake(worker);
+                self.wake_worker(worker);
                 continue;
             }
             let sleep_guard = bell.prepare();
             // Poll again after setting the sleep flag: work that is queued later wakes this thread.
             let now = Nanos::from(origin.elapsed());
             if self.poll_once(now) {
-                self.wake(worker);
+                self.wake_worker(worker);
             } else {
                 // Treat an interrupted poll as one without events.
                 let _ = poll.poll(&mut events, self.poll_timeout(now));
             }
             drop(sleep_guard);
         }
-        self.leave_all();
+        self.remove_networks();
     }
 
     /// Processes commands, packets and timers. Returns whether there was any work.
     pub(super) fn poll_once(&mut self, now: Nanos) -> bool {
-        let mut busy = self.run_commands(now);
+        let mut has_work = self.run_commands(now);
         if self.outbox.is_empty() && self.output.is_drained() {
             self.flushes.clear();
         }
         for index in 0..self.punted.len() {
             let queued_count = self.punted[index].slots().min(BATCH);
             // Run pending commands first, so that a newly added network exists before its first packet is processed.
-            busy |= queued_count > 0 && self.run_commands(now);
-            busy |= self.take_punted(index, queued_count, now);
+            has_work |= queued_count > 0 && self.run_commands(now);
+            has_work |= self.take_punted(index, queued_count, now);
         }
         for network in self.networks.values_mut() {
-            busy |= network.run_timers(&mut self.output, now);
+            has_work |= network.run_timers(&mut self.output, now);
         }
         while let Some(response) = self.output.next_response() {
-            busy = true;
+            has_work = true;
             let network = self.networks.get_mut(&response.visitor.host);
             if let Some(network) = network.filter(|network| network.is_origin_of(&response.visitor))
             {
@@ -127,18 +127,18 @@ impl Stack {
             dns_channel.questions.ring();
         }
         self.output.pool.collect();
-        busy | self.outbox.send(&mut self.output)
+        has_work | self.outbox.send(&mut self.output)
     }
 
-    fn wake(&mut self, worker: &Bell) {
-        if self.output.take_sent() {
+    fn wake_worker(&mut self, worker: &Bell) {
+        if self.output.take_sent_flag() {
             // If the wake-up fails, the packets wait for the next one.
             let _ = worker.ring();
         }
     }
 
     fn poll_timeout(&self, now: Nanos) -> Option<Duration> {
-        let timeout = self.networks.values().filter_map(Network::due).min();
+        let timeout = self.networks.values().filter_map(Network::next_deadline).min();
         let timeout = timeout.map(|timeout| timeout.since(now).into());
         // The worker does not signal when its ring has room again, so pending output is polled.
         let is_idle =
@@ -148,10 +148,10 @@ impl Stack {
 
     fn take_punted(&mut self, index: usize, limit: usize, now: Nanos) -> bool {
         let Self { output, punted, networks, event_senders, .. } = self;
-        let mut busy = false;
+        let mut has_work = false;
         for _ in 0..limit {
             let Ok(mut punted) = punted[index].pop() else { break };
-            busy = true;
+            has_work = true;
             if let Some(network) = networks.get_mut(&punted.packet.in_port) {
                 match event_senders {
                     Some(event_senders) if is_control_message(&punted.packet) => {
@@ -162,7 +162,7 @@ impl Stack {
             }
             output.pool.give(punted.packet.into_frame());
         }
-        busy
+        has_work
     }
 
     fn take_all_punted(&mut self, now: Nanos) {
@@ -172,9 +172,9 @@ impl Stack {
     }
 
     fn run_commands(&mut self, now: Nanos) -> bool {
-        let mut busy = false;
+        let mut has_work = false;
         while let Ok(command) = self.commands.try_recv() {
-            busy = true;
+            has_work = true;
             match command {
                 Command::Join(port, config, counters) => self.join(port, config, counters),
                 Command::Leave(port, reply_sender) => {
@@ -193,7 +193,7 @@ impl Stack {
                 Command::Flush(reply_sender) => self.flushes.push(reply_sender),
                 Command::Watch(port, watch) => {
                     if let Some(network) = self.networks.get_mut(&port) {
-                        network.watch(watch, now);
+                        network.set_checks(watch, now);
                     }
                 }
                 Command::Schedule(policy, policy_sender) => {
@@ -212,10 +212,10 @@ impl Stack {
                 Command::Stop => self.running = false,
             }
         }
-        busy
+        has_work
     }
 
-    pub(super) fn leave_all(&mut self) {
+    pub(super) fn remove_networks(&mut self) {
         self.networks.clear();
         self.take_all_punted(Nanos::default());
     }

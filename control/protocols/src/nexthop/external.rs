@@ -176,7 +176,7 @@ impl FibMirror {
 fn by_prefix(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefix, Via> {
     let mut best_routes: BTreeMap<Prefix, ((usize, u32), Via)> = BTreeMap::new();
     for entry in entries {
-        let candidate = (entry.rank, via(entry, device, local));
+        let candidate = (entry.rank, classify_route(entry, device, local));
         let best_route = best_routes.entry(entry.prefix).or_insert(candidate);
         if entry.rank < best_route.0 {
             *best_route = candidate;
@@ -189,7 +189,7 @@ fn by_prefix(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefi
 
 /// Classifies a route. It is left to the kernel unless it has exactly one next hop, on `device`, and its preferred source, if any, is in
 /// `local`.
-fn via(entry: &Entry, device: u32, local: &[IpAddr]) -> Via {
+fn classify_route(entry: &Entry, device: u32, local: &[IpAddr]) -> Via {
     let Ok(route) = &entry.route else { return Via::Kernel };
     let has_local_source = route.source.is_none_or(|source| local.contains(&source));
     match &route.hops[..] {

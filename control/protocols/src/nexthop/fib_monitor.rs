@@ -25,7 +25,7 @@ pub struct FibMonitor {
     netlink: Netlink,
     monitor: Monitor,
     resolver: NextHopResolver,
-    external: FibMirror,
+    fib_mirror: FibMirror,
     last_dump: Option<Instant>,
 }
 
@@ -35,9 +35,9 @@ impl FibMonitor {
     pub fn open(device: String, sources: Vec<IpAddr>) -> Result<Self, Error> {
         // Subscribe before the first query, so that no event is missed.
         let monitor = Monitor::open()?;
-        let (netlink, resolver, external) =
+        let (netlink, resolver, fib_mirror) =
             (Netlink::open()?, NextHopResolver::new(device, sources), FibMirror::default());
-        Ok(Self { netlink, monitor, resolver, external, last_dump: None })
+        Ok(Self { netlink, monitor, resolver, fib_mirror, last_dump: None })
     }
 
     /// Adds a peer or changes its address, as [`NextHopResolver::set`] does.
@@ -59,7 +59,7 @@ impl FibMonitor {
     pub fn tend(&mut self) -> Result<Vec<(PortId, PeerRoute)>, Error> {
         let events = self.monitor.take();
         self.resolver.hear(&events);
-        self.external.on_events(&events, self.resolver.index());
+        self.fib_mirror.on_events(&events, self.resolver.index());
         self.resolver.tend(&mut self.netlink)
     }
 
@@ -67,24 +67,24 @@ impl FibMonitor {
     /// Call it after [`FibMonitor::tend`].
     pub fn look_beyond(&mut self, local: &[IpAddr]) -> Result<Option<ExternalRoutes>, Error> {
         let Some(device) = self.resolver.index() else { return Ok(None) };
-        if !self.external.is_stale()
+        if !self.fib_mirror.is_stale()
             || self.last_dump.is_some_and(|last_dump| last_dump.elapsed() < MIN_DUMP_INTERVAL)
         {
             return Ok(None);
         }
         self.last_dump = Some(Instant::now());
-        self.external.refresh(&mut self.netlink, device, local)
+        self.fib_mirror.refresh(&mut self.netlink, device, local)
     }
 
     /// Stops mirroring the routes to external hosts.
     pub fn look_away(&mut self) -> Result<(), Error> {
         self.last_dump = None;
-        self.external.clear(&mut self.netlink)
+        self.fib_mirror.clear(&mut self.netlink)
     }
 
     /// Releases all managed neighbour entries.
     pub fn close(mut self) -> Result<(), Error> {
-        self.external.clear(&mut self.netlink)?;
+        self.fib_mirror.clear(&mut self.netlink)?;
         self.resolver.clear(&mut self.netlink)
     }
 }

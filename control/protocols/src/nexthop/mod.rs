@@ -147,11 +147,11 @@ impl NextHopResolver {
     /// refuses becomes that peer's error, and is also repeated.
     pub fn tend(&mut self, kernel: &mut impl Kernel) -> Result<Vec<(PortId, PeerRoute)>, Error> {
         self.query_links(kernel)?;
-        let retry = self.query_routes(kernel)?;
-        self.pending.routes.extend(retry);
-        let retry = self.query_neighbors(kernel)?;
-        self.pending.neighbors.extend(retry);
-        self.release(kernel)?;
+        let retry_peers = self.query_routes(kernel)?;
+        self.pending.routes.extend(retry_peers);
+        let retry_neighbors = self.query_neighbors(kernel)?;
+        self.pending.neighbors.extend(retry_neighbors);
+        self.release_neighbors(kernel)?;
         Ok(self.take_changes())
     }
 
@@ -160,7 +160,7 @@ impl NextHopResolver {
         while let Some(&id) = self.peers.keys().next() {
             self.remove(id);
         }
-        self.release(kernel)
+        self.release_neighbors(kernel)
     }
 
     fn index(&self) -> Option<u32> {
@@ -178,7 +178,7 @@ impl NextHopResolver {
         while let Some(index) = self.pending.links.first().copied() {
             let device = match kernel.link_at(index) {
                 Ok(device) => device.map(Device::from),
-                Err(error) => NextHopError::refused(error).map(|_| None)?,
+                Err(error) => NextHopError::from_refusal(error).map(|_| None)?,
             };
             self.update_link(index, device);
             self.pending.links.remove(&index);
@@ -253,17 +253,17 @@ impl NextHopResolver {
                     Ok(Err(no_route)) => Err(NextHopError::Nowhere(no_route)),
                     Err(error) => {
                         retry_peers.push(id);
-                        Err(NextHopError::refused(error)?)
+                        Err(NextHopError::from_refusal(error)?)
                     }
                 };
-                self.reroute(id, route);
+                self.set_route(id, route);
             }
             self.pending.routes.remove(&id);
         }
         Ok(retry_peers)
     }
 
-    fn reroute(&mut self, id: PortId, route: Result<Vec<IpAddr>, NextHopError>) {
+    fn set_route(&mut self, id: PortId, route: Result<Vec<IpAddr>, NextHopError>) {
         self.dirty.insert(id);
         if self.peers.get(&id).is_none_or(|peer| peer.route == route) {
             return;
@@ -306,7 +306,7 @@ impl NextHopResolver {
                     Ok(resolution) => Ok(resolution),
                     Err(error) => {
                         retry_addresses.push(address);
-                        Err(NextHopError::refused(error)?)
+                        Err(NextHopError::from_refusal(error)?)
                     }
                 };
                 if gateway.resolution != resolution {
@@ -319,12 +319,12 @@ impl NextHopResolver {
         Ok(retry_addresses)
     }
 
-    fn release(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
+    fn release_neighbors(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
         while let Some((index, address)) = self.pending.releases.first().copied() {
             let is_needed = self.index() == Some(index) && self.gateways.contains_key(&address);
             if !is_needed && let Err(error) = kernel.release(index, address) {
                 // A refusal means that the entry was removed with its device.
-                NextHopError::refused(error)?;
+                NextHopError::from_refusal(error)?;
             }
             self.pending.releases.remove(&(index, address));
         }

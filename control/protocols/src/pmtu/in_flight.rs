@@ -23,7 +23,7 @@ pub struct Probe {
 #[derive(Debug, Default)]
 pub(super) struct ProbesInFlight {
     /// The probes, oldest first, each with the time at which it was sent.
-    pub(super) sent: VecDeque<(Probe, Instant)>,
+    pub(super) sent_probes: VecDeque<(Probe, Instant)>,
     round_trip: Option<RoundTrip>,
     pub(super) counts: Counts,
 }
@@ -31,13 +31,13 @@ pub(super) struct ProbesInFlight {
 /// The RTT estimator of RFC 6298, 2, without the clock granularity term.
 #[derive(Debug, Clone, Copy)]
 struct RoundTrip {
-    smoothed: Duration,
-    variation: Duration,
+    srtt: Duration,
+    rttvar: Duration,
 }
 
 impl ProbesInFlight {
     /// Creates a probe with a sequence number that is not in flight.
-    pub(super) fn probe(
+    pub(super) fn new_probe(
         &mut self,
         size: u16,
         now: Instant,
@@ -45,11 +45,11 @@ impl ProbesInFlight {
     ) -> Probe {
         let [low, high, ..] = random().to_ne_bytes();
         let mut sequence = u16::from_ne_bytes([low, high]);
-        while self.sent.iter().any(|(probe, _)| probe.sequence == sequence) {
+        while self.sent_probes.iter().any(|(probe, _)| probe.sequence == sequence) {
             sequence = sequence.wrapping_add(1);
         }
         let probe = Probe { size, sequence, token: random() };
-        self.sent.push_back((probe, now));
+        self.sent_probes.push_back((probe, now));
         self.counts.sent += 1;
         probe
     }
@@ -63,49 +63,48 @@ impl ProbesInFlight {
         now: Instant,
     ) -> Option<u16> {
         let expected = Probe { size: size.try_into().ok()?, sequence, token };
-        let index = self.sent.iter().position(|(probe, _)| *probe == expected)?;
-        let (probe, sent_at) = self.sent.remove(index)?;
+        let index = self.sent_probes.iter().position(|(probe, _)| *probe == expected)?;
+        let (probe, sent_at) = self.sent_probes.remove(index)?;
         self.counts.answered += 1;
         let rtt_sample = now.saturating_duration_since(sent_at);
-        self.round_trip = Some(RoundTrip::updated(self.round_trip, rtt_sample));
+        self.round_trip = Some(RoundTrip::with_sample(self.round_trip, rtt_sample));
         Some(probe.size)
     }
 
     /// Removes a probe that an ICMP error has reported as lost, and returns its size.
     pub(super) fn on_error(&mut self, sequence: u16) -> Option<u16> {
-        let index = self.sent.iter().position(|(probe, _)| probe.sequence == sequence)?;
+        let index = self.sent_probes.iter().position(|(probe, _)| probe.sequence == sequence)?;
         self.counts.lost += 1;
-        self.sent.remove(index).map(|(probe, _)| probe.size)
+        self.sent_probes.remove(index).map(|(probe, _)| probe.size)
     }
 
     pub(super) fn expire(&mut self, now: Instant, timing: Timing) {
         let max_age = 4 * timing.most;
-        while let Some(&(_, sent_at)) = self.sent.front()
-            && (sent_at + max_age <= now || self.sent.len() > MAX_IN_FLIGHT)
+        while let Some(&(_, sent_at)) = self.sent_probes.front()
+            && (sent_at + max_age <= now || self.sent_probes.len() > MAX_IN_FLIGHT)
         {
-            self.sent.pop_front();
+            self.sent_probes.pop_front();
             self.counts.lost += 1;
         }
     }
 
     pub(super) fn timeout(&self, timing: Timing) -> Duration {
         let Timing { least: min_timeout, most: max_timeout, .. } = timing;
-        let rto =
-            |rtt: RoundTrip| (rtt.smoothed + 4 * rtt.variation).clamp(min_timeout, max_timeout);
+        let rto = |rtt: RoundTrip| (rtt.srtt + 4 * rtt.rttvar).clamp(min_timeout, max_timeout);
         self.round_trip.map_or(max_timeout, rto)
     }
 
     pub(super) fn round_trip(&self) -> Option<Duration> {
-        self.round_trip.map(|rtt| rtt.smoothed)
+        self.round_trip.map(|rtt| rtt.srtt)
     }
 }
 
 impl RoundTrip {
-    fn updated(estimate: Option<Self>, rtt_sample: Duration) -> Self {
-        let Some(Self { smoothed, variation }) = estimate else {
-            return Self { smoothed: rtt_sample, variation: rtt_sample / 2 };
+    fn with_sample(estimate: Option<Self>, rtt_sample: Duration) -> Self {
+        let Some(Self { srtt, rttvar }) = estimate else {
+            return Self { srtt: rtt_sample, rttvar: rtt_sample / 2 };
         };
-        let variation = (variation * 3 + smoothed.abs_diff(rtt_sample)) / 4;
-        Self { smoothed: (smoothed * 7 + rtt_sample) / 8, variation }
+        let rttvar = (rttvar * 3 + srtt.abs_diff(rtt_sample)) / 4;
+        Self { srtt: (srtt * 7 + rtt_sample) / 8, rttvar }
     }
 }

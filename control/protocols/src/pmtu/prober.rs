@@ -29,7 +29,7 @@ pub struct Prober {
     socket: Socket,
     /// A duplicate of the socket, only for readiness: tokio has no type for raw sockets, and
     /// `AsyncFd` takes a file descriptor only in unsafe code.
-    readiness: UdpSocket,
+    poll_socket: UdpSocket,
     /// Notified when the next deadline may have become earlier.
     wakeup: Notify,
     state: RefCell<ProberState>,
@@ -50,9 +50,9 @@ impl Prober {
     ) -> Result<Self, OpenError> {
         let address = options.address;
         let socket = Socket::open(address)?;
-        let duplicate = socket.as_fd().try_clone_to_owned();
-        let readiness =
-            duplicate.and_then(|fd| UdpSocket::from_std(fd.into())).map_err(|error| {
+        let duplicate_fd = socket.as_fd().try_clone_to_owned();
+        let poll_socket =
+            duplicate_fd.and_then(|fd| UdpSocket::from_std(fd.into())).map_err(|error| {
                 let source = Errno::from_io_error(&error).unwrap_or(Errno::IO);
                 OpenError { address, step: "epoll", source }
             })?;
@@ -61,7 +61,7 @@ impl Prober {
             PathScheduler::new(options, u16::from_ne_bytes([low, high]), Instant::now());
         let state =
             ProberState { scheduler, random: Box::new(random), buffer: vec![0; MAX_PACKET_LEN] };
-        Ok(Self { socket, readiness, wakeup: Notify::new(), state: RefCell::new(state) })
+        Ok(Self { socket, poll_socket, wakeup: Notify::new(), state: RefCell::new(state) })
     }
 
     /// Starts probing the path to a peer. The search restarts if the peer's address has changed.
@@ -101,7 +101,7 @@ impl Prober {
 
     /// The counters of ICMP messages that matched no path.
     pub fn ignored(&self) -> Ignored {
-        self.state.borrow().scheduler.ignored
+        self.state.borrow().scheduler.ignored_icmp
     }
 
     /// Probes until a path changes. This is cancel-safe.
@@ -113,7 +113,7 @@ impl Prober {
             }
             let due = self.state.borrow().scheduler.due();
             tokio::select! {
-                _ = self.readiness.readable() => self.receive(),
+                _ = self.poll_socket.readable() => self.receive(),
                 () = sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => {}
                 () = self.wakeup.notified() => {}
             }
@@ -147,7 +147,7 @@ impl Prober {
             Ok(())
         };
         // The only error is `WouldBlock`, which makes tokio wait for readiness again.
-        let _ = self.readiness.try_io(Interest::READABLE, drain);
+        let _ = self.poll_socket.try_io(Interest::READABLE, drain);
     }
 }
 

@@ -17,26 +17,26 @@ use crate::deadlines::Deadlines;
 /// Confirmation probes per second, for all peers together: with more peers, each gets fewer.
 const MAX_CONFIRMATION_RATE: u32 = 1000;
 /// The interval between two probes of idle paths, for all peers together.
-const IDLE_SPACING: Duration = Duration::from_millis(600);
+const IDLE_PROBE_GAP: Duration = Duration::from_millis(600);
 /// Probes of idle paths are sent in batches at this period, which saves wake-ups.
 const IDLE_BATCH_PERIOD: Duration = Duration::from_secs(4);
 /// A path that carried fewer bytes than this counts as idle: each of its frames fits the base MTU with any encapsulation.
 const MIN_ACTIVE_BYTES: u64 = 1000;
 /// The interval between the first probes of new peers, which avoids a burst.
-const START_SPACING: Duration = Duration::from_millis(1);
+const FIRST_PROBE_GAP: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(super) struct PathScheduler {
     options: Options,
-    identifier: u16,
+    echo_id: u16,
     paths: HashMap<PortId, Path>,
     addresses: HashMap<IpAddr, PortId>,
     deadlines: Deadlines<PortId, Instant>,
     changed_peers: VecDeque<PortId>,
     /// The earliest time for the first probe to the next peer that is added.
     next_start: Instant,
-    origin: Instant,
-    pub(super) ignored: Ignored,
+    created_at: Instant,
+    pub(super) ignored_icmp: Ignored,
 }
 
 #[derive(Debug)]
@@ -49,19 +49,19 @@ struct Path {
 }
 
 impl PathScheduler {
-    pub(super) fn new(options: Options, identifier: u16, now: Instant) -> Self {
-        let (paths, addresses, deadlines, changed_peers, ignored) = Default::default();
-        let (next_start, origin) = (now, now);
+    pub(super) fn new(options: Options, echo_id: u16, now: Instant) -> Self {
+        let (paths, addresses, deadlines, changed_peers, ignored_icmp) = Default::default();
+        let (next_start, created_at) = (now, now);
         Self {
             options,
-            identifier,
+            echo_id,
             paths,
             addresses,
             deadlines,
             changed_peers,
             next_start,
-            origin,
-            ignored,
+            created_at,
+            ignored_icmp,
         }
     }
 
@@ -74,7 +74,7 @@ impl PathScheduler {
         self.peer(address).into_iter().for_each(|previous_peer| self.remove(previous_peer));
         self.addresses.insert(address, peer);
         let start = self.next_start.max(now);
-        self.next_start = start + START_SPACING;
+        self.next_start = start + FIRST_PROBE_GAP;
         let base = if self.options.address.is_ipv4() { 1200 } else { 1280 };
         let search =
             Search::new(Limits { base, most: self.options.mtu }, self.options.timing, start);
@@ -102,8 +102,8 @@ impl PathScheduler {
     /// Returns whether an idle path has become active.
     pub(super) fn note_traffic(&mut self, peer: PortId, sent_bytes: u64, now: Instant) -> bool {
         let Some(path) = self.paths.get_mut(&peer) else { return false };
-        let growth = sent_bytes.wrapping_sub(replace(&mut path.sent_bytes, sent_bytes));
-        let is_resumed = replace(&mut path.is_idle, growth < MIN_ACTIVE_BYTES) && !path.is_idle;
+        let new_bytes = sent_bytes.wrapping_sub(replace(&mut path.sent_bytes, sent_bytes));
+        let is_resumed = replace(&mut path.is_idle, new_bytes < MIN_ACTIVE_BYTES) && !path.is_idle;
         if is_resumed {
             let interval = self.confirm_interval(false);
             self.with_search(peer, |search| search.confirm_within(interval, now));
@@ -140,12 +140,12 @@ impl PathScheduler {
         let peer = self.deadlines.pop_expired(now)?;
         let &Path { address, is_idle, .. } = self.paths.get(&peer)?;
         let (interval, identifier, origin) =
-            (self.confirm_interval(is_idle), self.identifier, self.origin);
+            (self.confirm_interval(is_idle), self.echo_id, self.created_at);
         let probes = self.with_search(peer, |search| {
             search.confirm_every(interval);
             let probes = search.poll(now, random);
             if is_idle {
-                search.align(origin, IDLE_BATCH_PERIOD, now);
+                search.align_deadline(origin, IDLE_BATCH_PERIOD, now);
             }
             probes
         })?;
@@ -161,10 +161,10 @@ impl PathScheduler {
     pub(super) fn on_message(&mut self, received: Result<Message, icmp::Ignored>, now: Instant) {
         match received {
             Ok(Message::Reply { from, size, identifier, sequence, token }) => {
-                let peer = self.peer(from).filter(|_| identifier == self.identifier);
-                let answer = |search: &mut Search| search.answered(sequence, token, size, now);
-                if !peer.and_then(|peer| self.with_search(peer, answer)).unwrap_or(false) {
-                    self.ignored.replies += 1;
+                let peer = self.peer(from).filter(|_| identifier == self.echo_id);
+                let on_reply = |search: &mut Search| search.answered(sequence, token, size, now);
+                if !peer.and_then(|peer| self.with_search(peer, on_reply)).unwrap_or(false) {
+                    self.ignored_icmp.replies += 1;
                 }
             }
             Ok(Message::TooBig { mtu, quote }) => {
@@ -173,8 +173,8 @@ impl PathScheduler {
             Ok(Message::Unreachable { quote, .. }) => {
                 self.on_error(&quote, |search, _| search.unreachable())
             }
-            Err(icmp::Ignored::Quote) => self.ignored.quotes += 1,
-            Err(_) => self.ignored.damaged += 1,
+            Err(icmp::Ignored::Quote) => self.ignored_icmp.quotes += 1,
+            Err(_) => self.ignored_icmp.damaged += 1,
         }
     }
 
@@ -196,13 +196,13 @@ impl PathScheduler {
                 (destination_port == self.options.port, QuotedPacket::Datagram(quote.length))
             }
             Quoted::Probe { identifier, sequence } => {
-                (identifier == self.identifier, QuotedPacket::Probe(sequence))
+                (identifier == self.echo_id, QuotedPacket::Probe(sequence))
             }
         };
         let is_from_this_host = is_own && quote.source == self.options.address;
         match self.peer(quote.destination).filter(|_| is_from_this_host) {
             Some(peer) => _ = self.with_search(peer, |search| handle(search, quoted)),
-            None => self.ignored.quotes += 1,
+            None => self.ignored_icmp.quotes += 1,
         }
     }
 
@@ -226,7 +226,7 @@ impl PathScheduler {
     fn confirm_interval(&self, is_idle: bool) -> Duration {
         let peer_count = u32::try_from(self.paths.len()).unwrap_or(u32::MAX);
         let spacing =
-            if is_idle { IDLE_SPACING } else { Duration::from_secs(1) / MAX_CONFIRMATION_RATE };
+            if is_idle { IDLE_PROBE_GAP } else { Duration::from_secs(1) / MAX_CONFIRMATION_RATE };
         self.options.timing.confirm.max(spacing * peer_count)
     }
 }

@@ -58,9 +58,9 @@ pub enum QuotedPacket {
 }
 
 /// How many common MTUs are probed when a confirmation probe is lost, besides the minimum, the base and the reported MTU.
-const FALLBACK_SIZES: usize = 8;
+const FALLBACK_SIZE_COUNT: usize = 8;
 /// How long after a false ICMP "packet too big" about a tunnel packet further such errors only trigger probes, without lowering the MTU.
-const DISTRUST_PERIOD: Duration = Duration::from_secs(60);
+const PTB_HOLDDOWN: Duration = Duration::from_secs(60);
 
 /// The search for one host's path MTU.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ pub struct Search {
     rechecked_size: u16,
     trial: Option<Trial>,
     due: Instant,
-    raise_at: Instant,
+    next_raise_probe: Instant,
     ignore_icmp_until: Option<Instant>,
     /// Whether `failing_size` comes only from an ICMP error about a datagram, which could be forged.
     is_unconfirmed: bool,
@@ -95,7 +95,7 @@ impl Search {
             rechecked_size: 0,
             trial: None,
             due: now,
-            raise_at: now + timing.raise,
+            next_raise_probe: now + timing.raise,
             ignore_icmp_until: None,
             is_unconfirmed: false,
             confirmed_at: None,
@@ -149,7 +149,7 @@ impl Search {
     }
 
     /// Rounds the next confirmation's time up to a multiple of `period` after `origin`, if it is far off, so that probes are batched.
-    pub(super) fn align(&mut self, origin: Instant, period: Duration, now: Instant) {
+    pub(super) fn align_deadline(&mut self, origin: Instant, period: Duration, now: Instant) {
         if self.trial.is_none() && self.due > now + 4 * period {
             let periods = self.due.duration_since(origin).div_duration_f64(period).ceil();
             self.due = origin + period.mul_f64(periods);
@@ -163,7 +163,7 @@ impl Search {
         while self.due <= now {
             match self.trial.as_mut() {
                 None => self.start_next_trial(now),
-                Some(trial) if trial.is_answered() || trial.is_over() => {
+                Some(trial) if trial.is_answered() || trial.is_finished() => {
                     self.finish_trial(now, random)
                 }
                 Some(_) => return self.send_round(now, random),
@@ -197,8 +197,8 @@ impl Search {
     /// Records that the device refused a packet of `size` bytes.
     pub fn refused(&mut self, size: u16, now: Instant) {
         let Some(trial) = &mut self.trial else { return };
-        trial.smallest_refused = trial.smallest_refused.min(size);
-        if trial.purpose == Purpose::Confirm && trial.rounds == 1 && size <= self.mtu {
+        trial.smallest_failed = trial.smallest_failed.min(size);
+        if trial.purpose == Purpose::Confirm && trial.rounds_sent == 1 && size <= self.mtu {
             self.failing_size = self.failing_size.min(size);
             self.rechecked_size = self.failing_size;
             // The probe was not sent, so there is no reply to wait for.
@@ -218,9 +218,9 @@ impl Search {
             }
         };
         let upper_bound = if quotes_probe { self.failing_size } else { self.mtu };
-        let plausible_mtu = u16::try_from(mtu)
-            .ok()
-            .filter(|&mtu| self.base() <= mtu && usize::from(mtu) < length && mtu < upper_bound);
+        let plausible_mtu = u16::try_from(mtu).ok().filter(|&mtu| {
+            self.base_mtu() <= mtu && usize::from(mtu) < length && mtu < upper_bound
+        });
         let Some(mtu) = plausible_mtu else {
             self.in_flight.counts.unbelieved += 1;
             return false;
@@ -250,14 +250,15 @@ impl Search {
         (self.failing_size, self.rechecked_size) = (device_mtu.saturating_add(1), 0);
         // Until the peer has answered, the device's MTU is the best estimate.
         let is_optimistic = matches!(self.state, State::Base | State::Unanswered);
-        self.mtu = if is_optimistic { device_mtu } else { self.mtu.clamp(self.base(), device_mtu) };
+        self.mtu =
+            if is_optimistic { device_mtu } else { self.mtu.clamp(self.base_mtu(), device_mtu) };
         self.confirm(now);
     }
 
     fn start_next_trial(&mut self, now: Instant) {
-        let is_raise_due = self.raise_at <= now;
+        let is_raise_due = self.next_raise_probe <= now;
         if is_raise_due {
-            self.raise_at = now + self.timing.raise;
+            self.next_raise_probe = now + self.timing.raise;
         }
         match self.state {
             State::Unanswered => {
@@ -288,23 +289,23 @@ impl Search {
     fn recheck_mtu(&mut self, now: Instant) {
         self.start_trial(Purpose::Confirm, vec![self.mtu], now);
         if let Some(trial) = &mut self.trial {
-            trial.rounds = 1;
+            trial.rounds_sent = 1;
         }
     }
 
     fn send_round(&mut self, now: Instant, random: &mut impl FnMut() -> u64) -> Vec<Probe> {
         let is_second_round =
-            |trial: &Trial| trial.purpose == Purpose::Confirm && trial.rounds == 1;
+            |trial: &Trial| trial.purpose == Purpose::Confirm && trial.rounds_sent == 1;
         if self.trial.as_ref().is_some_and(is_second_round) {
             self.add_smaller_sizes();
         }
         let Some(trial) = &mut self.trial else { return Vec::new() };
-        (trial.rounds, trial.sent_at) = (trial.rounds + 1, now);
-        let is_undecided =
-            |size: &u16| trial.largest_answered < *size && *size < trial.smallest_refused;
-        let sizes: Vec<u16> = trial.sizes.iter().copied().filter(is_undecided).collect();
+        (trial.rounds_sent, trial.sent_at) = (trial.rounds_sent + 1, now);
+        let needs_probe =
+            |size: &u16| trial.largest_answered < *size && *size < trial.smallest_failed;
+        let sizes: Vec<u16> = trial.sizes.iter().copied().filter(needs_probe).collect();
         self.due = now + self.in_flight.timeout(self.timing);
-        sizes.into_iter().map(|size| self.in_flight.probe(size, now, random)).collect()
+        sizes.into_iter().map(|size| self.in_flight.new_probe(size, now, random)).collect()
     }
 
     fn start_trial(&mut self, purpose: Purpose, sizes: Vec<u16>, now: Instant) {
@@ -315,8 +316,8 @@ impl Search {
     /// Adds smaller probe sizes to the current set, so that a fallback MTU is known if the reported MTU fails.
     fn add_smaller_sizes(&mut self) {
         let mut trial_sizes =
-            sizes::common(self.base(), self.mtu.saturating_sub(1), FALLBACK_SIZES);
-        trial_sizes.extend([MIN_SIZE, self.base(), self.mtu]);
+            sizes::common_mtus(self.base_mtu(), self.mtu.saturating_sub(1), FALLBACK_SIZE_COUNT);
+        trial_sizes.extend([MIN_SIZE, self.base_mtu(), self.mtu]);
         trial_sizes.sort_unstable();
         trial_sizes.dedup();
         if let Some(trial) = &mut self.trial {
@@ -332,8 +333,8 @@ impl Search {
                 self.confirm(now);
                 self.add_smaller_sizes();
             }
-            Purpose::Confirm if answered_size >= self.mtu => self.advance(now, random),
-            Purpose::Confirm if answered_size >= self.base() => {
+            Purpose::Confirm if answered_size >= self.mtu => self.continue_search(now, random),
+            Purpose::Confirm if answered_size >= self.base_mtu() => {
                 self.apply_trial_result(&trial, now, random)
             }
             Purpose::Confirm if answered_size > 0 => self.abandon(State::Error, now, random),
@@ -347,14 +348,14 @@ impl Search {
 
     fn finish_recheck(&mut self, size: u16, now: Instant, random: &mut impl FnMut() -> u64) {
         self.rechecked_size = self.failing_size;
-        let is_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
+        let has_unverified_ptb = std::mem::take(&mut self.is_unconfirmed);
         if size >= self.failing_size {
             self.mtu = size;
             self.failing_size = self.limits.most.saturating_add(1);
             self.ignore_icmp_until =
-                is_unconfirmed.then_some(now + DISTRUST_PERIOD).or(self.ignore_icmp_until);
+                has_unverified_ptb.then_some(now + PTB_HOLDDOWN).or(self.ignore_icmp_until);
         }
-        self.advance(now, random);
+        self.continue_search(now, random);
     }
 
     /// Reports the largest answered probe size as the MTU, and continues the search below the smallest size that was lost.
@@ -365,20 +366,20 @@ impl Search {
         random: &mut impl FnMut() -> u64,
     ) {
         let lost_size = trial.sizes.iter().copied().find(|&size| size > trial.largest_answered);
-        let new_bound = lost_size.unwrap_or(u16::MAX).min(trial.smallest_refused);
+        let new_bound = lost_size.unwrap_or(u16::MAX).min(trial.smallest_failed);
         if new_bound < self.failing_size {
             (self.failing_size, self.is_unconfirmed) = (new_bound, false);
         }
         self.mtu = trial.largest_answered;
-        self.advance(now, random);
+        self.continue_search(now, random);
     }
 
     /// Probes sizes above the reported MTU, which was just confirmed, or completes the search if no sizes remain.
-    fn advance(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
+    fn continue_search(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
         if self.failing_size <= self.mtu {
             self.failing_size = self.limits.most.saturating_add(1);
         }
-        let mut sizes = sizes::between(self.mtu, self.failing_size);
+        let mut sizes = sizes::sizes_between(self.mtu, self.failing_size);
         let is_bound_known =
             self.failing_size == self.rechecked_size || self.failing_size > self.limits.most;
         if !sizes.is_empty() {
@@ -387,7 +388,7 @@ impl Search {
             self.state = State::Searching;
         } else if is_bound_known {
             if self.state != State::Complete {
-                self.raise_at = now + self.timing.raise;
+                self.next_raise_probe = now + self.timing.raise;
             }
             self.state = State::Complete;
             self.schedule_confirmation(now, random);
@@ -400,7 +401,7 @@ impl Search {
     fn abandon(&mut self, state: State, now: Instant, random: &mut impl FnMut() -> u64) {
         (self.state, self.is_unconfirmed) = (state, false);
         if state == State::Error {
-            self.mtu = self.base();
+            self.mtu = self.base_mtu();
             self.failing_size = self.limits.most.saturating_add(1);
         }
         self.schedule_confirmation(now, random);
@@ -414,7 +415,7 @@ impl Search {
         let confirmed_at = self.confirmed_at.filter(|_| self.state == State::Complete);
         self.due = (confirmed_at.unwrap_or(now) + interval).max(now);
         if self.mtu < self.limits.most && self.state != State::Error {
-            self.due = self.due.min(self.raise_at.max(now));
+            self.due = self.due.min(self.next_raise_probe.max(now));
         }
     }
 
@@ -431,15 +432,15 @@ impl Search {
         }
     }
 
-    fn base(&self) -> u16 {
+    fn base_mtu(&self) -> u16 {
         self.limits.base.min(self.limits.most)
     }
 
     /// Lowers the reported MTU at once, and starts a confirmation.
-    fn lower_mtu(&mut self, mtu: u16, is_unconfirmed: bool, now: Instant) {
-        (self.mtu, self.failing_size, self.is_unconfirmed) = (mtu, mtu + 1, is_unconfirmed);
-        self.raise_at = now + self.timing.raise;
-        self.rechecked_size = if is_unconfirmed { 0 } else { self.failing_size };
+    fn lower_mtu(&mut self, mtu: u16, has_unverified_ptb: bool, now: Instant) {
+        (self.mtu, self.failing_size, self.is_unconfirmed) = (mtu, mtu + 1, has_unverified_ptb);
+        self.next_raise_probe = now + self.timing.raise;
+        self.rechecked_size = if has_unverified_ptb { 0 } else { self.failing_size };
         self.start_trial(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
     }
 

@@ -13,14 +13,14 @@ const SIZES_PER_TRIAL: usize = 8;
 
 /// The sizes to probe between `low`, which is known to pass, and `high`, which is known to fail, in ascending order. They include `low + 1`
 /// and `high - 1`; the list is empty if no size lies in between.
-pub(super) fn between(low: u16, high: u16) -> Vec<u16> {
+pub(super) fn sizes_between(low: u16, high: u16) -> Vec<u16> {
     let (first, last) = (low.saturating_add(1), high.saturating_sub(1));
     if first > last {
         return Vec::new();
     }
-    let mut sizes = common(first, last, SIZES_PER_TRIAL - 2);
+    let mut sizes = common_mtus(first, last, SIZES_PER_TRIAL - 2);
     if sizes.is_empty() {
-        sizes = equal_steps(first, last);
+        sizes = evenly_spaced(first, last);
     }
     sizes.extend([first, last]);
     sizes.sort_unstable();
@@ -29,7 +29,7 @@ pub(super) fn between(low: u16, high: u16) -> Vec<u16> {
 }
 
 /// Up to `count` common MTUs from `first` to `last`, spread evenly over those in the range.
-pub(super) fn common(first: u16, last: u16, count: usize) -> Vec<u16> {
+pub(super) fn common_mtus(first: u16, last: u16, count: usize) -> Vec<u16> {
     let is_in_range = |size: &u16| (first..=last).contains(size);
     let sizes: Vec<u16> = COMMON_MTUS.into_iter().filter(is_in_range).collect();
     let part_count = count.min(sizes.len());
@@ -39,11 +39,11 @@ pub(super) fn common(first: u16, last: u16, count: usize) -> Vec<u16> {
         .collect()
 }
 
-fn equal_steps(first: u16, last: u16) -> Vec<u16> {
+fn evenly_spaced(first: u16, last: u16) -> Vec<u16> {
     let span = u32::from(last - first);
-    let parts = u32::try_from(SIZES_PER_TRIAL - 1).unwrap_or(1);
-    let size_at = |part| u16::try_from(u32::from(first) + span * part / parts).ok();
-    (1..parts).filter_map(size_at).collect()
+    let step_count = u32::try_from(SIZES_PER_TRIAL - 1).unwrap_or(1);
+    let size_at = |part| u16::try_from(u32::from(first) + span * part / step_count).ok();
+    (1..step_count).filter_map(size_at).collect()
 }
 
 #[cfg(test)]
@@ -54,18 +54,18 @@ mod tests {
 
     #[test]
     fn probe_sizes_prefer_common_mtus_and_cover_small_ranges() {
-        assert_eq!(between(1472, 1481), [1473, 1476, 1480]);
-        assert_eq!(between(1500, 1507), [1501, 1502, 1503, 1504, 1505, 1506]);
-        assert_eq!(between(1500, 1502), [1501]);
-        assert!(between(1500, 1501).is_empty());
-        assert!(between(u16::MAX, u16::MAX).is_empty());
-        assert_eq!(common(1200, 1500, 4), [1400, 1440, 1472, 1500]);
+        assert_eq!(sizes_between(1472, 1481), [1473, 1476, 1480]);
+        assert_eq!(sizes_between(1500, 1507), [1501, 1502, 1503, 1504, 1505, 1506]);
+        assert_eq!(sizes_between(1500, 1502), [1501]);
+        assert!(sizes_between(1500, 1501).is_empty());
+        assert!(sizes_between(u16::MAX, u16::MAX).is_empty());
+        assert_eq!(common_mtus(1200, 1500, 4), [1400, 1440, 1472, 1500]);
     }
 
     proptest! {
         #[test]
         fn probe_sizes_are_sorted_and_strictly_between_the_bounds(low in 68..u16::MAX, high in 68..u16::MAX) {
-            let sizes = between(low, high);
+            let sizes = sizes_between(low, high);
             prop_assert!(sizes.len() <= SIZES_PER_TRIAL && sizes.is_sorted());
             prop_assert_eq!(sizes.is_empty(), high <= low.saturating_add(1));
             prop_assert!(sizes.iter().all(|&size| low < size && size < high));

@@ -10,12 +10,12 @@ pub(super) struct Trial {
     pub(super) purpose: Purpose,
     /// The probe sizes, in ascending order.
     pub(super) sizes: Vec<u16>,
-    pub(super) rounds: u8,
+    pub(super) rounds_sent: u8,
     pub(super) sent_at: Instant,
     /// The largest size answered so far, or zero.
     pub(super) largest_answered: u16,
     /// The smallest size that is known to fail; larger sizes fail too.
-    pub(super) smallest_refused: u16,
+    pub(super) smallest_failed: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,19 +32,19 @@ pub(super) enum Purpose {
 
 impl Trial {
     pub(super) fn new(purpose: Purpose, sizes: Vec<u16>, now: Instant) -> Self {
-        let (rounds, largest_answered, smallest_refused) = (0, 0, u16::MAX);
-        Self { purpose, sizes, rounds, sent_at: now, largest_answered, smallest_refused }
+        let (rounds_sent, largest_answered, smallest_failed) = (0, 0, u16::MAX);
+        Self { purpose, sizes, rounds_sent, sent_at: now, largest_answered, smallest_failed }
     }
 
     /// Whether the largest size that could be sent was answered, which implies that smaller ones
     /// pass.
     pub(super) fn is_answered(&self) -> bool {
         let sizes = self.sizes.iter().copied();
-        let largest = sizes.filter(|&size| size < self.smallest_refused).max();
-        self.rounds > 0 && largest.is_some_and(|largest| largest <= self.largest_answered)
+        let largest = sizes.filter(|&size| size < self.smallest_failed).max();
+        self.rounds_sent > 0 && largest.is_some_and(|largest| largest <= self.largest_answered)
     }
 
-    pub(super) fn is_over(&self) -> bool {
-        self.rounds >= if self.purpose == Purpose::Liveness { 1 } else { MAX_ROUNDS }
+    pub(super) fn is_finished(&self) -> bool {
+        self.rounds_sent >= if self.purpose == Purpose::Liveness { 1 } else { MAX_ROUNDS }
     }
 }

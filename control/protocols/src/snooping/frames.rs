@@ -20,8 +20,8 @@ pub(super) const MLD_SOURCE: Ipv6Addr =
 
 /// The source addresses of a query sent on behalf of a router on this host: the IPv4 dummy address
 /// (RFC 7600, 4.8), and a second link-local address.
-const ROUTER_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
-const ROUTER_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff01);
+const ROUTER_SOURCE_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+const ROUTER_SOURCE_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff01);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QuerierRole {
@@ -38,13 +38,13 @@ pub(super) fn is_from_switch(source: IpAddr) -> bool {
 
 /// Whether a query was sent on behalf of a router on another heddle host.
 pub(super) fn is_for_router(source: IpAddr) -> bool {
-    source == IpAddr::V4(ROUTER_V4) || source == IpAddr::V6(ROUTER_V6)
+    source == IpAddr::V4(ROUTER_SOURCE_V4) || source == IpAddr::V6(ROUTER_SOURCE_V6)
 }
 
 pub(super) fn general(max_response_time: Duration, role: QuerierRole) -> [Arc<[u8]>; 2] {
     let (v4, v6) = match role {
         QuerierRole::Switch => (Ipv4Addr::UNSPECIFIED, MLD_SOURCE),
-        QuerierRole::Router => (ROUTER_V4, ROUTER_V6),
+        QuerierRole::Router => (ROUTER_SOURCE_V4, ROUTER_SOURCE_V6),
     };
     let interval = interval_secs();
     [
@@ -53,7 +53,7 @@ pub(super) fn general(max_response_time: Duration, role: QuerierRole) -> [Arc<[u
     ]
 }
 
-pub(super) fn specific(group: IpAddr, max_response_time: Duration) -> Arc<[u8]> {
+pub(super) fn group_query(group: IpAddr, max_response_time: Duration) -> Arc<[u8]> {
     match group {
         IpAddr::V4(group) => {
             let query = igmp::query(Some(group), max_response_time, interval_secs());
@@ -67,7 +67,7 @@ pub(super) fn specific(group: IpAddr, max_response_time: Duration) -> Arc<[u8]> 
 }
 
 /// State-change or current-state reports for these records, split into as many frames as needed.
-pub(super) fn reports(records: &[Record], is_state_change: bool) -> Vec<Arc<[u8]>> {
+pub(super) fn report_frames(records: &[Record], is_state_change: bool) -> Vec<Arc<[u8]>> {
     let (v4, v6): (Vec<Record>, Vec<Record>) =
         records.iter().partition(|record| record.group.is_ipv4());
     let v4 = v4.chunks(igmp::MAX_RECORDS).map(|records| {
@@ -153,7 +153,7 @@ mod tests {
             }
         }
         for group in ["239.1.2.3", "ff05::67"].map(|group| group.parse().unwrap()) {
-            let parsed = parse(&specific(group, patience)).expect("a valid frame");
+            let parsed = parse(&group_query(group, patience)).expect("a valid frame");
             let query = Query { group: Some(group), patience };
             assert_eq!(parsed.message, Message::Query(query));
         }
@@ -165,7 +165,7 @@ mod tests {
         let v6 = (0..67u16).map(|n| IpAddr::from([0xff05, 0, 0, 0, 0, 0, 0, n]));
         let record = |group| Record { group, wish: Interest::Wanted };
         let records: Vec<_> = v4.chain(v6).map(record).collect();
-        let frames = reports(&records, true);
+        let frames = report_frames(&records, true);
         assert_eq!(frames.len(), 4);
         assert!(frames.iter().all(|frame| frame.len() < 1300));
         let parsed_records = frames.iter().flat_map(|frame| match parse(frame).unwrap().message {

@@ -50,7 +50,7 @@ const OTHER_QUERIER_INTERVAL: Duration = Duration::from_secs(2 * 125 + 5);
 /// 3376, 8.8).
 const LAST_MEMBER_INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time for a report that is in transit.
-const TRANSIT_ALLOWANCE: Duration = Duration::from_millis(500);
+const REPORT_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Minimum interval between state-change reports, so that membership churn on one port does not
 /// load all peers.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -175,14 +175,14 @@ impl Snooper {
 
     /// Sets the networks and their ports.
     pub fn follow(&mut self, networks: &BTreeMap<SegmentId, SnoopedNetwork>, now: Duration) {
-        let is_kept = |segment, network: &Network| {
-            networks.get(segment).is_some_and(|config| config.host == network.host)
+        let still_exists = |segment, network: &Network| {
+            networks.get(segment).is_some_and(|config| config.host == network.gateway_port)
         };
         let stale_ids =
-            self.networks.iter().filter(|(segment, network)| !is_kept(*segment, network));
+            self.networks.iter().filter(|(segment, network)| !still_exists(*segment, network));
         let stale_ids: Vec<SegmentId> = stale_ids.map(|(segment, _)| *segment).collect();
         for segment in stale_ids {
-            self.step(segment, now, Network::clear);
+            self.with_network(segment, now, Network::clear);
             self.networks.remove(&segment);
             // No update is needed, because the network is removed from the forwarding tables anyway.
             self.updates.open.remove(&segment);
@@ -191,7 +191,7 @@ impl Snooper {
         for (&segment, config) in networks {
             let network = || Network::new(segment, config.host);
             self.networks.entry(segment).or_insert_with(network);
-            self.step(segment, now, |network, cx| network.set_ports(&config.ports, cx));
+            self.with_network(segment, now, |network, cx| network.set_ports(&config.ports, cx));
         }
     }
 
@@ -206,7 +206,7 @@ impl Snooper {
         let is_underlay_reopened = std::mem::replace(&mut self.underlay, underlay) != underlay;
         let segments: Vec<SegmentId> = self.networks.keys().copied().collect();
         for segment in segments {
-            self.step(segment, now, |network, cx| {
+            self.with_network(segment, now, |network, cx| {
                 network.update_port_states(is_underlay_reopened, &open_count, cx)
             });
         }
@@ -215,7 +215,7 @@ impl Snooper {
     /// Processes a message received on port `from`, in the network with host stack port `host`.
     pub fn hear(&mut self, host: PortId, from: PortId, message: &ReceivedMessage, now: Duration) {
         let Some(&segment) = self.hosts.get(&host) else { return };
-        self.step(segment, now, |network, cx| network.receive(from, message, cx));
+        self.with_network(segment, now, |network, cx| network.receive(from, message, cx));
     }
 
     /// Whether a membership expires or is queried before `time`. General queries are less urgent, and
@@ -228,7 +228,7 @@ impl Snooper {
     /// Runs the expired timers.
     pub fn tend(&mut self, now: Duration) {
         while let Some((timer, segment)) = self.cx.timers.pop_expired(now) {
-            self.step(segment, now, |network, cx| match timer {
+            self.with_network(segment, now, |network, cx| match timer {
                 Timer::Network => network.on_timer(cx),
                 Timer::Port(port) => network.on_port_timer(port, cx),
                 Timer::Member(port, group) => network.on_member_timer(port, group, cx),
@@ -251,7 +251,7 @@ impl Snooper {
         self.networks.values().flat_map(Network::rows)
     }
 
-    fn step(
+    fn with_network(
         &mut self,
         segment: SegmentId,
         now: Duration,

@@ -23,7 +23,7 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct Network {
     segment: SegmentId,
-    pub(super) host: PortId,
+    pub(super) gateway_port: PortId,
     ports: BTreeMap<PortId, Port>,
     /// The member ports of each multicast group. Groups without members are removed.
     groups: BTreeMap<IpAddr, BTreeMap<PortId, Member>>,
@@ -42,15 +42,15 @@ pub(super) struct Network {
 
 #[derive(Debug, Clone, Copy)]
 struct Member {
-    until: Duration,
+    expiry: Duration,
     is_leaving: bool,
     /// The time of the next group-specific query, and how many remain.
     next_check: Option<(Duration, u8)>,
 }
 
 impl Network {
-    pub(super) fn new(segment: SegmentId, host: PortId) -> Self {
-        Self { segment, host, have_flood_ports_changed: true, ..Self::default() }
+    pub(super) fn new(segment: SegmentId, gateway_port: PortId) -> Self {
+        Self { segment, gateway_port, have_flood_ports_changed: true, ..Self::default() }
     }
 
     pub(super) fn clear(&mut self, cx: &mut Context) {
@@ -76,7 +76,7 @@ impl Network {
         if self.next_query == Duration::ZERO {
             self.next_query = cx.now + QUERY_INTERVAL;
         }
-        self.schedule(cx);
+        self.update_timer(cx);
     }
 
     /// Records which ports have been closed or reopened. A peer that was reachable keeps its state until the underlay port is reopened.
@@ -86,12 +86,12 @@ impl Network {
         open_count: impl Fn(PortId, PortKind) -> Option<u32>,
         cx: &mut Context,
     ) {
-        let is_kept = |port: &Port| {
+        let stays_reachable = |port: &Port| {
             port.kind == PortKind::Peer && port.open_count.is_some() && !is_underlay_reopened
         };
         let change_of = |(id, port): (&PortId, &Port)| {
             let new_count =
-                if is_kept(port) { port.open_count } else { open_count(*id, port.kind) };
+                if stays_reachable(port) { port.open_count } else { open_count(*id, port.kind) };
             (new_count != port.open_count).then_some((*id, new_count))
         };
         let changed_ports: Vec<_> = self.ports.iter().filter_map(change_of).collect();
@@ -120,7 +120,7 @@ impl Network {
                 }
             }
         }
-        self.schedule(cx);
+        self.update_timer(cx);
     }
 
     /// Sends the general query and the state-change report when they are due.
@@ -128,19 +128,19 @@ impl Network {
         if self.next_query <= cx.now {
             self.next_query = cx.now + QUERY_INTERVAL;
             for frame in frames::general(QUERY_RESPONSE_INTERVAL, QuerierRole::Switch) {
-                cx.outbox.push(Outgoing { host: self.host, to: None, frame });
+                cx.outbox.push(Outgoing { host: self.gateway_port, to: None, frame });
             }
-            self.refresh(cx);
+            self.schedule_reports(cx);
         }
         if self.next_report.is_some_and(|due| due <= cx.now) {
             self.send_state_changes(cx);
         }
-        self.schedule(cx);
+        self.update_timer(cx);
     }
 
     pub(super) fn on_port_timer(&mut self, id: PortId, cx: &mut Context) {
         let Some(port) = self.ports.get_mut(&id) else { return };
-        let old_reason = port.flood_reason().map(|(why, _)| why);
+        let old_reason = port.flood_reason().map(|(reason, _)| reason);
         let actions = port.on_timer(cx.now);
         self.have_flood_ports_changed |= old_reason != port.flood_reason().map(|(why, _)| why);
         cx.timers.set((Timer::Port(id), self.segment), port.due());
@@ -150,13 +150,13 @@ impl Network {
         if actions.send_report {
             self.send_current_state(id, cx);
         }
-        self.schedule(cx);
+        self.update_timer(cx);
     }
 
     pub(super) fn on_member_timer(&mut self, id: PortId, group: IpAddr, cx: &mut Context) {
         let member = self.groups.get_mut(&group).and_then(|members| members.get_mut(&id));
         let Some(member) = member else { return };
-        if member.until <= cx.now {
+        if member.expiry <= cx.now {
             return self.remove_member(id, group, cx);
         }
         if let Some((due, remaining)) = member.next_check
@@ -165,7 +165,7 @@ impl Network {
             member.next_check =
                 (remaining > 1).then_some((cx.now + LAST_MEMBER_INTERVAL, remaining - 1));
             if self.ports.get(&id).is_some_and(|port| port.admits_query(cx.now)) {
-                self.send(id, [frames::specific(group, LAST_MEMBER_INTERVAL)], cx);
+                self.send(id, [frames::group_query(group, LAST_MEMBER_INTERVAL)], cx);
             }
         }
         self.set_member_timer(id, group, cx);
@@ -174,14 +174,14 @@ impl Network {
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         let segment = self.segment;
         let flood_rows = self.ports.iter().filter_map(move |(&port, state)| {
-            let (why, until) = state.flood_reason()?;
-            Some(Row { segment, group: None, port, until, why })
+            let (reason, until) = state.flood_reason()?;
+            Some(Row { segment, group: None, port, until, why: reason })
         });
         let members = self.groups.iter().flat_map(move |(&group, members)| {
             members.iter().map(move |(&port, member)| {
-                let why =
+                let reason =
                     if member.is_leaving { ForwardReason::Leaving } else { ForwardReason::Member };
-                Row { segment, group: Some(group), port, until: Some(member.until), why }
+                Row { segment, group: Some(group), port, until: Some(member.expiry), why: reason }
             })
         });
         flood_rows.chain(members)
@@ -204,7 +204,7 @@ impl Network {
         let Some(port) = self.ports.get_mut(&from) else { return };
         if !frames::is_from_switch(source) {
             self.have_flood_ports_changed |=
-                port.router_until.replace(cx.now + OTHER_QUERIER_INTERVAL).is_none();
+                port.router_expiry.replace(cx.now + OTHER_QUERIER_INTERVAL).is_none();
         }
         match query.group {
             // Don't answer a query sent for a peer's multicast router: the peer gets periodic reports anyway, and if this host has a router
@@ -217,7 +217,7 @@ impl Network {
             Some(group) => {
                 if self.has_receivers(group, from) {
                     let record = Record { group, wish: Interest::Wanted };
-                    self.send(from, frames::reports(&[record], false), cx);
+                    self.send(from, frames::report_frames(&[record], false), cx);
                 }
             }
         }
@@ -233,13 +233,13 @@ impl Network {
         let is_full = port.groups.len() >= MAX_GROUPS_PER_PORT || is_first_member && is_table_full;
         if is_new && is_full {
             self.have_flood_ports_changed |=
-                port.overflow_until.replace(cx.now + MEMBERSHIP_INTERVAL).is_none();
+                port.overflow_expiry.replace(cx.now + MEMBERSHIP_INTERVAL).is_none();
             return self.set_port_timer(from, cx);
         }
         port.groups.insert(group);
         cx.groups += usize::from(is_first_member);
-        let until = cx.now + MEMBERSHIP_INTERVAL;
-        let member = Member { until, is_leaving: false, next_check: None };
+        let expires_at = cx.now + MEMBERSHIP_INTERVAL;
+        let member = Member { expiry: expires_at, is_leaving: false, next_check: None };
         self.groups.entry(group).or_default().insert(from, member);
         self.set_member_timer(from, group, cx);
         if is_new {
@@ -253,7 +253,7 @@ impl Network {
         let Some(member) = member.filter(|member| !member.is_leaving) else { return };
         let deadline = cx.now + LAST_MEMBER_INTERVAL * u32::from(ROBUSTNESS);
         let next_check = Some((cx.now, ROBUSTNESS));
-        *member = Member { until: member.until.min(deadline), is_leaving: true, next_check };
+        *member = Member { expiry: member.expiry.min(deadline), is_leaving: true, next_check };
         self.on_member_timer(from, group, cx);
     }
 
@@ -270,7 +270,7 @@ impl Network {
             }
         }
         self.on_members_changed(group, cx);
-        self.schedule(cx);
+        self.update_timer(cx);
     }
 
     fn remove_memberships(&mut self, port: PortId, cx: &mut Context) {
@@ -283,12 +283,12 @@ impl Network {
     /// Records that a group's members have changed, and schedules a report if needed.
     fn on_members_changed(&mut self, group: IpAddr, cx: &mut Context) {
         self.changed_groups.insert(group);
-        let is_wanted = self.has_local_members(group);
-        let is_new_state = match is_wanted {
+        let has_members = self.has_local_members(group);
+        let is_new_state = match has_members {
             true => self.reported_groups.insert(group),
             false => self.reported_groups.remove(&group),
         };
-        if is_new_state || self.ports.values().any(|port| port.router_until.is_some()) {
+        if is_new_state || self.ports.values().any(|port| port.router_expiry.is_some()) {
             self.pending_reports.insert(group, ROBUSTNESS);
             let due = cx.now.max(self.last_report + MIN_REPORT_INTERVAL);
             self.next_report = Some(self.next_report.map_or(due, |old_due| old_due.min(due)));
@@ -300,21 +300,21 @@ impl Network {
     fn send_state_changes(&mut self, cx: &mut Context) {
         let groups: Vec<IpAddr> = self.pending_reports.keys().copied().collect();
         let record = |group, is_wanted| {
-            let wish = if is_wanted { Interest::Wanted } else { Interest::Left };
-            Record { group, wish }
+            let interest = if is_wanted { Interest::Wanted } else { Interest::Left };
+            Record { group, wish: interest }
         };
         let local_reports =
             groups.iter().map(|&group| record(group, self.has_local_members(group)));
-        let local_reports = frames::reports(&local_reports.collect::<Vec<_>>(), true);
+        let local_reports = frames::report_frames(&local_reports.collect::<Vec<_>>(), true);
         for (&id, port) in &self.ports {
-            match (port.kind, port.router_until) {
+            match (port.kind, port.router_expiry) {
                 (PortKind::Peer, _) if port.open_count.is_some() => {
                     self.send(id, local_reports.iter().cloned(), cx);
                 }
                 (PortKind::Endpoint, Some(_)) => {
                     let to_record = |&group| record(group, self.has_receivers(group, id));
                     let records: Vec<_> = groups.iter().map(to_record).collect();
-                    self.send(id, frames::reports(&records, true), cx);
+                    self.send(id, frames::report_frames(&records, true), cx);
                 }
                 _ => {}
             }
@@ -327,7 +327,7 @@ impl Network {
     }
 
     /// Schedules current-state reports to all peers, whose memberships would otherwise expire.
-    fn refresh(&mut self, cx: &mut Context) {
+    fn schedule_reports(&mut self, cx: &mut Context) {
         let peers = self.ports.iter_mut().filter(|(_, port)| port.kind == PortKind::Peer);
         let reachable_peers = peers.filter(|(_, port)| port.open_count.is_some());
         for (&id, port) in reachable_peers {
@@ -341,17 +341,17 @@ impl Network {
         let wanted_groups = self.groups.keys().filter(|group| self.has_receivers(**group, to));
         let records: Vec<Record> =
             wanted_groups.map(|&group| Record { group, wish: Interest::Wanted }).collect();
-        self.send(to, frames::reports(&records, false), cx);
+        self.send(to, frames::report_frames(&records, false), cx);
         if self.is_peer(to) && self.needs_all_groups() {
             self.send(to, frames::general(QUERY_RESPONSE_INTERVAL, QuerierRole::Router), cx);
         }
     }
 
     /// Rearms the network's timer. When a local port starts to need every group, this also asks the peers to forward all groups.
-    fn schedule(&mut self, cx: &mut Context) {
+    fn update_timer(&mut self, cx: &mut Context) {
         let needs_all_groups = self.needs_all_groups();
         if needs_all_groups && !self.is_requesting_all_groups {
-            self.refresh(cx);
+            self.schedule_reports(cx);
         }
         self.is_requesting_all_groups = needs_all_groups;
         let due = self.next_report.map_or(self.next_query, |report| report.min(self.next_query));
@@ -365,14 +365,15 @@ impl Network {
 
     fn set_member_timer(&self, id: PortId, group: IpAddr, cx: &mut Context) {
         let member = self.groups.get(&group).and_then(|members| members.get(&id));
-        let due = member
-            .map(|member| member.next_check.map_or(member.until, |(due, _)| due.min(member.until)));
+        let due = member.map(|member| {
+            member.next_check.map_or(member.expiry, |(due, _)| due.min(member.expiry))
+        });
         cx.timers.set((Timer::Member(id, group), self.segment), due);
     }
 
     fn send(&self, port: PortId, frames: impl IntoIterator<Item = Arc<[u8]>>, cx: &mut Context) {
         let to = Some(Egress { port, segment: self.segment });
-        let outgoing = |frame| Outgoing { host: self.host, to, frame };
+        let outgoing = |frame| Outgoing { host: self.gateway_port, to, frame };
         cx.outbox.extend(frames.into_iter().map(outgoing));
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use dataplane::time::Nanos;
 use pipelines::tables::rate_limit::RateLimiter;
 
-use super::{ForwardReason, LAST_MEMBER_INTERVAL, PortKind, ROBUSTNESS, TRANSIT_ALLOWANCE};
+use super::{ForwardReason, LAST_MEMBER_INTERVAL, PortKind, REPORT_GRACE_PERIOD, ROBUSTNESS};
 
 /// The rate limit on group-specific queries per second and port, with a burst of a tenth of the rate. Above it, a leave is processed
 /// without a query.
@@ -18,11 +18,11 @@ pub(super) struct Port {
     pub(super) kind: PortKind,
     /// How many times the port had been opened at the last update, which detects that it was reopened; `None` if it was closed.
     pub(super) open_count: Option<u32>,
-    phase: Phase,
+    startup_phase: Phase,
     pub(super) groups: BTreeSet<IpAddr>,
-    pub(super) router_until: Option<Duration>,
+    pub(super) router_expiry: Option<Duration>,
     /// Set while the port exceeds the group limit and therefore receives every group: the time at which that ends.
-    pub(super) overflow_until: Option<Duration>,
+    pub(super) overflow_expiry: Option<Duration>,
     pub(super) report_due: Option<Duration>,
     query_limit: RateLimiter,
 }
@@ -47,10 +47,10 @@ impl Port {
         Self {
             kind,
             open_count: None,
-            phase: Phase::Closed,
+            startup_phase: Phase::Closed,
             groups: BTreeSet::new(),
-            router_until: None,
-            overflow_until: None,
+            router_expiry: None,
+            overflow_expiry: None,
             report_due: None,
             query_limit: RateLimiter::new(MAX_QUERY_RATE),
         }
@@ -58,7 +58,7 @@ impl Port {
 
     /// Why the port receives every group, and until when; `None` if it receives only its own.
     pub(super) fn flood_reason(&self) -> Option<(ForwardReason, Option<Duration>)> {
-        match (self.phase, self.router_until, self.overflow_until) {
+        match (self.startup_phase, self.router_expiry, self.overflow_expiry) {
             (Phase::Closed | Phase::Querying(..), ..) => Some((ForwardReason::Unknown, None)),
             (Phase::Queried, Some(until), _) => Some((ForwardReason::Router, Some(until))),
             (Phase::Queried, None, Some(until)) => Some((ForwardReason::TooMany, Some(until))),
@@ -68,14 +68,14 @@ impl Port {
 
     /// Whether the port has a router or too many groups.
     pub(super) fn needs_all_groups(&self) -> bool {
-        self.router_until.is_some() || self.overflow_until.is_some()
+        self.router_expiry.is_some() || self.overflow_expiry.is_some()
     }
 
     /// Restarts the startup queries after the port was reopened or closed.
     pub(super) fn reset(&mut self, open_count: Option<u32>, now: Duration) {
         self.open_count = open_count;
-        self.phase = open_count.map_or(Phase::Closed, |_| Phase::Querying(0, now));
-        (self.router_until, self.overflow_until) = (None, None);
+        self.startup_phase = open_count.map_or(Phase::Closed, |_| Phase::Querying(0, now));
+        (self.router_expiry, self.overflow_expiry) = (None, None);
         // Schedule an unsolicited report if the port leads to a peer.
         self.report_due = open_count.filter(|_| self.kind == PortKind::Peer).map(|_| now);
     }
@@ -86,26 +86,26 @@ impl Port {
     }
 
     pub(super) fn due(&self) -> Option<Duration> {
-        let query_due = match self.phase {
+        let query_due = match self.startup_phase {
             Phase::Querying(_, due) => Some(due),
             Phase::Closed | Phase::Queried => None,
         };
-        let deadlines = [query_due, self.router_until, self.overflow_until, self.report_due];
+        let deadlines = [query_due, self.router_expiry, self.overflow_expiry, self.report_due];
         deadlines.into_iter().flatten().min()
     }
 
     pub(super) fn on_timer(&mut self, now: Duration) -> TimerActions {
         let is_due = |due: &Duration| *due <= now;
-        self.router_until.take_if(|due| is_due(due));
-        self.overflow_until.take_if(|due| is_due(due));
+        self.router_expiry.take_if(|due| is_due(due));
+        self.overflow_expiry.take_if(|due| is_due(due));
         let send_report = self.report_due.take_if(|due| is_due(due)).is_some();
-        let send_query = match self.phase {
+        let send_query = match self.startup_phase {
             Phase::Querying(query_count, due) if is_due(&due) => {
                 let is_last = query_count + 1 == ROBUSTNESS;
-                let wait =
-                    LAST_MEMBER_INTERVAL + if is_last { TRANSIT_ALLOWANCE } else { Duration::ZERO };
-                self.phase = if query_count < ROBUSTNESS {
-                    Phase::Querying(query_count + 1, now + wait)
+                let delay = LAST_MEMBER_INTERVAL
+                    + if is_last { REPORT_GRACE_PERIOD } else { Duration::ZERO };
+                self.startup_phase = if query_count < ROBUSTNESS {
+                    Phase::Querying(query_count + 1, now + delay)
                 } else {
                     Phase::Queried
                 };

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 
 const SEGMENT: SegmentId = SegmentId(3);
-const HOST: PortId = PortId(9);
+const GATEWAY_PORT: PortId = PortId(9);
 const LOCAL: [PortId; 3] = [PortId(1), PortId(2), PortId(3)];
 const PEERS: [PortId; 2] = [PortId(11), PortId(12)];
 
@@ -40,7 +40,7 @@ impl Rig {
     }
 
     /// All ports have completed their startup queries.
-    fn settled() -> Self {
+    fn after_startup() -> Self {
         let mut rig = Self::new();
         rig.advance(seconds(3));
         rig.sent();
@@ -51,7 +51,7 @@ impl Rig {
     fn set_ports(&mut self, ports: impl IntoIterator<Item = PortId>) {
         let kind = |port| if PEERS.contains(&port) { PortKind::Peer } else { PortKind::Endpoint };
         let ports = ports.into_iter().map(|port| (port, kind(port))).collect();
-        let networks = BTreeMap::from([(SEGMENT, SnoopedNetwork { host: HOST, ports })]);
+        let networks = BTreeMap::from([(SEGMENT, SnoopedNetwork { host: GATEWAY_PORT, ports })]);
         self.snooper.follow(&networks, self.now);
         self.apply_updates();
     }
@@ -88,13 +88,13 @@ impl Rig {
 
     fn receive(&mut self, from: PortId, source: &str, message: Message) {
         let received = ReceivedMessage { source: source.parse().unwrap(), message };
-        self.snooper.hear(HOST, from, &received, self.now);
+        self.snooper.hear(GATEWAY_PORT, from, &received, self.now);
         self.snooper.tend(self.now);
         self.apply_updates();
     }
 
-    fn report(&mut self, from: PortId, group: IpAddr, wish: Interest) {
-        self.receive(from, "10.0.9.2", Message::Report(vec![Record { group, wish }]));
+    fn report(&mut self, from: PortId, group: IpAddr, interest: Interest) {
+        self.receive(from, "10.0.9.2", Message::Report(vec![Record { group, wish: interest }]));
     }
 
     fn join(&mut self, from: PortId, group: IpAddr) {
@@ -113,7 +113,7 @@ impl Rig {
     /// The messages sent since the last call, each with its egress port.
     fn sent(&mut self) -> Vec<(Option<PortId>, Message)> {
         let decode = |outgoing: Outgoing| {
-            assert_eq!(outgoing.host, HOST);
+            assert_eq!(outgoing.host, GATEWAY_PORT);
             (outgoing.to.map(|to| to.port), parse(&outgoing.frame).expect("a valid frame").message)
         };
         self.snooper.outgoing().into_iter().map(decode).collect()
@@ -158,7 +158,7 @@ fn new_port_receives_every_group_until_its_startup_queries_end() {
 
 #[test]
 fn closed_port_is_queried_when_it_reopens() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     rig.join(LOCAL[0], group(2));
     rig.set_open_counts(|port| (port != LOCAL[0]).then_some(1));
     rig.advance(seconds(10));
@@ -173,7 +173,7 @@ fn closed_port_is_queried_when_it_reopens() {
 
 #[test]
 fn membership_expires_without_reports() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     rig.join(LOCAL[0], group(2));
     rig.advance(seconds(200));
     rig.join(LOCAL[0], group(2));
@@ -186,7 +186,7 @@ fn membership_expires_without_reports() {
 
 #[test]
 fn general_queries_are_sent_every_query_interval() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     rig.advance(seconds(1260));
     let general_queries = rig.sent().into_iter().filter(|sent| *sent == (None, query(None, 10)));
     assert_eq!(general_queries.count(), 20, "ten times, both families");
@@ -195,7 +195,7 @@ fn general_queries_are_sent_every_query_interval() {
 #[test]
 fn leave_triggers_group_specific_queries_and_keeps_remaining_listeners() {
     for has_listener in [false, true] {
-        let mut rig = Rig::settled();
+        let mut rig = Rig::after_startup();
         rig.join(LOCAL[0], group(2));
         rig.join(LOCAL[1], group(2));
         rig.advance(seconds(2));
@@ -219,7 +219,7 @@ fn leave_triggers_group_specific_queries_and_keeps_remaining_listeners() {
 
 #[test]
 fn peers_get_reports_for_the_first_join_and_the_last_leave() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     rig.join(LOCAL[0], group(2));
     assert_eq!(rig.reports_to(PEERS[0]), [join_record(group(2))]);
     rig.advance(seconds(1));
@@ -239,7 +239,7 @@ fn peers_get_reports_for_the_first_join_and_the_last_leave() {
 
 #[test]
 fn rapid_state_changes_are_batched_into_few_reports() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     for number in 0..67 {
         rig.join(LOCAL[0], group(number));
     }
@@ -252,7 +252,7 @@ fn rapid_state_changes_are_batched_into_few_reports() {
 
 #[test]
 fn peer_query_gets_a_report_of_local_groups_only() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     rig.join(LOCAL[0], group(2));
     rig.join(LOCAL[1], group(3));
     rig.join(PEERS[1], group(4));
@@ -271,22 +271,22 @@ fn peer_query_gets_a_report_of_local_groups_only() {
 
 #[test]
 fn router_port_receives_every_group_and_peers_are_asked_to_forward_all() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     rig.join(PEERS[0], group(4));
     rig.sent();
     rig.receive(LOCAL[2], "10.0.9.4", query(None, 10));
     assert!(rig.receives(LOCAL[2], group(9)));
     rig.advance(seconds(8));
     let sent = rig.snooper.outgoing();
-    let to = |port| {
+    let messages_to = |port| {
         let sent = sent.iter().filter(move |sent| sent.to.is_some_and(|to| to.port == port));
         sent.map(|sent| parse(&sent.frame).unwrap())
     };
     let is_query = |received: &ReceivedMessage| {
         received.message == query(None, 10) && !frames::is_from_switch(received.source)
     };
-    assert_eq!(to(PEERS[0]).filter(is_query).count(), 2, "both families");
-    let to_router: Vec<_> = to(LOCAL[2]).map(|received| received.message).collect();
+    assert_eq!(messages_to(PEERS[0]).filter(is_query).count(), 2, "both families");
+    let to_router: Vec<_> = messages_to(LOCAL[2]).map(|received| received.message).collect();
     assert_eq!(to_router, [Message::Report(vec![join_record(group(4))])]);
     rig.advance(seconds(248));
     assert!(!rig.receives(LOCAL[2], group(9)), "the router port has expired");
@@ -294,7 +294,7 @@ fn router_port_receives_every_group_and_peers_are_asked_to_forward_all() {
 
 #[test]
 fn router_queries_between_peers_do_not_loop() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     rig.receive(LOCAL[2], "10.0.9.4", query(None, 10));
     rig.advance(seconds(8));
     rig.sent();
@@ -308,15 +308,15 @@ fn router_queries_between_peers_do_not_loop() {
 
 #[test]
 fn port_above_the_group_limit_receives_every_group() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     for number in 0..256 {
         rig.join(LOCAL[0], group(number));
     }
     assert!(!rig.receives(LOCAL[0], group(1000)));
     rig.join(LOCAL[0], group(256));
     assert!(rig.receives(LOCAL[0], group(1000)) && !rig.groups.contains_key(&group(256)));
-    let open_rows: Vec<_> = rig.snooper.rows().filter(|row| row.group.is_none()).collect();
-    assert_eq!(open_rows[0].why, ForwardReason::TooMany);
+    let flood_rows: Vec<_> = rig.snooper.rows().filter(|row| row.group.is_none()).collect();
+    assert_eq!(flood_rows[0].why, ForwardReason::TooMany);
     rig.join(LOCAL[1], group(256));
     assert!(rig.receives(LOCAL[1], group(256)));
     assert!(!rig.receives(LOCAL[1], group(1000)), "other ports are unaffected");
@@ -367,7 +367,7 @@ fn groups_across_all_networks_are_limited() {
 
 #[test]
 fn link_scoped_groups_are_not_tracked() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     for link in ["224.0.0.251", "ff02::fb", "ff01::1"] {
         rig.join(LOCAL[0], link.parse().unwrap());
     }
@@ -376,7 +376,7 @@ fn link_scoped_groups_are_not_tracked() {
 
 #[test]
 fn removed_network_leaves_no_groups_or_timers() {
-    let mut rig = Rig::settled();
+    let mut rig = Rig::after_startup();
     rig.join(LOCAL[0], group(2));
     rig.snooper.follow(&BTreeMap::new(), rig.now);
     let GroupUpdates { groups, open } = rig.snooper.news();
@@ -392,7 +392,7 @@ proptest! {
         events in prop::collection::vec((0..12_u8, 0..5_usize, any::<u8>()), 1..67),
     ) {
         let all_ports = [LOCAL[0], LOCAL[1], LOCAL[2], PEERS[0], PEERS[1]];
-        let (mut rig, mut ports) = (Rig::settled(), all_ports.to_vec());
+        let (mut rig, mut ports) = (Rig::after_startup(), all_ports.to_vec());
         for (kind, port, value) in events {
             let (port, group) = (all_ports[port], group(u16::from(value % 9)));
             match kind {

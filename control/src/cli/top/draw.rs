@@ -11,11 +11,11 @@ use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table, TableState, 
 use super::state::{Prompt, State};
 use super::views::{View, ViewTable};
 
-const HELP: &str = "q quit  1-7 view  ←→ sort  s by name  r reverse  / filter  ↑↓ row  t trace";
+const KEY_HELP: &str = "q quit  1-7 view  ←→ sort  s by name  r reverse  / filter  ↑↓ row  t trace";
 
 pub(super) fn draw(state: &State, frame: &mut Frame<'_>) {
-    let trace = if state.trace.is_some() { Percentage(50) } else { Length(0) };
-    let constraints = [Length(1), Min(3), Length(2), trace, Length(1)];
+    let trace_height = if state.trace.is_some() { Percentage(50) } else { Length(0) };
+    let constraints = [Length(1), Min(3), Length(2), trace_height, Length(1)];
     let [title, body, detail, packets, help] = Layout::vertical(constraints).areas(frame.area());
     frame.render_widget(view_tabs(state.view), title);
     match state.table() {
@@ -45,7 +45,7 @@ fn draw_rows(state: &State, table: &ViewTable, area: Rect, detail: Rect, frame: 
     let widths = widths(table, &headings, area.width);
     let rows = table.rows.iter().map(|row| line(table, row.cells.iter().map(|cell| &*cell.text)));
     let header = line(table, headings.iter().map(String::as_str)).style(Modifier::BOLD);
-    let selected = state.selected.min(table.rows.len().saturating_sub(1));
+    let selected = state.selected_row.min(table.rows.len().saturating_sub(1));
     let mut table_state = TableState::new().with_selected(Some(selected));
     let widget = Table::new(rows, widths).header(header).row_highlight_style(Modifier::REVERSED);
     frame.render_stateful_widget(widget, area, &mut table_state);
@@ -67,11 +67,11 @@ fn line<'t>(table: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row<'t> 
 /// Each column is as wide as its content. If the total exceeds `width`, the widest ones shrink.
 fn widths(table: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
     let len = |text: &str| u16::try_from(text.chars().count()).unwrap_or(u16::MAX);
-    let widest = |(column, heading): (usize, &String)| {
+    let column_width = |(column, heading): (usize, &String)| {
         let cells = table.rows.iter().filter_map(|row| row.cells.get(column));
         cells.map(|cell| len(&cell.text)).max().unwrap_or_default().max(len(heading))
     };
-    let mut widths: Vec<u16> = headings.iter().enumerate().map(widest).collect();
+    let mut widths: Vec<u16> = headings.iter().enumerate().map(column_width).collect();
     let gaps = u16::try_from(widths.len().saturating_sub(1)).unwrap_or_default();
     while widths.iter().map(|width| u32::from(*width)).sum::<u32>() + u32::from(gaps) > width.into()
     {
@@ -105,9 +105,9 @@ fn status_line(state: &State) -> Line<'_> {
     match &state.error {
         Some(error) => Line::styled(&**error, Style::new().add_modifier(Modifier::REVERSED)),
         None if !state.filter.is_empty() => {
-            Line::from(format!("filter `{}`  {HELP}", state.filter))
+            Line::from(format!("filter `{}`  {KEY_HELP}", state.filter))
         }
-        None => Line::from(HELP),
+        None => Line::from(KEY_HELP),
     }
 }
 

@@ -44,7 +44,7 @@ pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
 
     // `try_init` also installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init().map_err(terminal_error)?;
-    let result = client.block_on(show(client.heddle(), arguments, &mut terminal));
+    let result = client.block_on(run_ui(client.heddle(), arguments, &mut terminal));
     ratatui::try_restore().map_err(terminal_error)?;
     result
 }
@@ -53,7 +53,7 @@ fn terminal_error(error: std::io::Error) -> Failure {
     Failure::failed(format!("terminal error: {error}"))
 }
 
-async fn show(
+async fn run_ui(
     client: &AsyncClient,
     arguments: &Top,
     terminal: &mut DefaultTerminal,
@@ -72,7 +72,7 @@ async fn show(
         terminal.draw(|frame| draw::draw(&state, frame)).map_err(terminal_error)?;
         tokio::select! {
             event = keys.recv() => match event {
-                Some(Event::Key(key)) if key.kind != KeyEventKind::Release => match state.press(key) {
+                Some(Event::Key(key)) if key.kind != KeyEventKind::Release => match state.handle_key(key) {
                     KeyAction::Nothing => {}
                     KeyAction::Quit => return Ok(()),
                     KeyAction::ChangeView => _ = view_sender.send(state.view),
@@ -90,8 +90,8 @@ async fn show(
             },
             Some((view, time, body)) = samples.recv() => {
                 if view == state.view {
-                    let previous = last_sample.replace((view, time)).filter(|(previous, _)| *previous == view);
-                    let seconds = previous.map_or(0.0, |(_, previous)| (time - previous).as_secs_f64());
+                    let prior_sample = last_sample.replace((view, time)).filter(|(previous, _)| *previous == view);
+                    let seconds = prior_sample.map_or(0.0, |(_, previous)| (time - previous).as_secs_f64());
                     match body {
                         Ok(body) => state.add_sample(body, seconds),
                         Err(error) => state.error = Some(error.to_string()),
@@ -130,19 +130,19 @@ async fn poll_view(
             return;
         }
         let is_new_view = last_view.replace(view) != Some(view);
-        let pause = if is_new_view { interval.min(SECOND_SAMPLE_DELAY) } else { interval };
+        let poll_delay = if is_new_view { interval.min(SECOND_SAMPLE_DELAY) } else { interval };
         // A change of view ends the pause early. The sender outlives this task.
-        let _ = tokio::time::timeout(pause, current_view.changed()).await;
+        let _ = tokio::time::timeout(poll_delay, current_view.changed()).await;
     }
 }
 
 /// Sends the text of each traced packet, and finally the reason that the trace ended.
 async fn stream_trace(client: AsyncClient, filter: String, sender: Sender<String>) {
     let stream = async {
-        let mut packets = client.lines(&trace::path(&filter)).await?;
+        let mut packets = client.lines(&trace::trace_path(&filter)).await?;
         while let Some(packet) = packets.next().await? {
             // A send fails only when this task is about to be aborted.
-            let _ = sender.send(trace::text(&packet).unwrap_or_default()).await;
+            let _ = sender.send(trace::trace_text(&packet).unwrap_or_default()).await;
         }
         Ok::<_, Failure>("the trace has ended".to_owned())
     };

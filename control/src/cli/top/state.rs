@@ -20,7 +20,7 @@ pub(super) struct State {
     samples: Option<(Value, Option<(Value, f64)>)>,
     /// Only rows that contain this text are shown.
     pub(super) filter: String,
-    pub(super) selected: usize,
+    pub(super) selected_row: usize,
     /// The open prompt and the text typed so far.
     pub(super) prompt: Option<(Prompt, String)>,
     /// The last error, until the next command key.
@@ -82,13 +82,13 @@ impl State {
         }
     }
 
-    pub(super) fn press(&mut self, key: KeyEvent) -> KeyAction {
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> KeyAction {
         if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
             return KeyAction::Quit;
         }
         match self.prompt.take() {
             Some((prompt, text)) => self.edit_prompt(prompt, text, key.code),
-            None => self.command(key.code),
+            None => self.run_key_command(key.code),
         }
     }
 
@@ -125,7 +125,7 @@ impl State {
         }
     }
 
-    fn command(&mut self, key: KeyCode) -> KeyAction {
+    fn run_key_command(&mut self, key: KeyCode) -> KeyAction {
         self.error = None;
         let (index, count) = (self.view as usize, View::value_variants().len());
         let (column, is_reversed) = self.sorting();
@@ -146,21 +146,21 @@ impl State {
             KeyCode::Char('r') => self.sort(column, !is_reversed),
             KeyCode::Left => self.sort(column.saturating_sub(1), false),
             KeyCode::Right => self.sort(column + 1, false),
-            KeyCode::Up => self.selected = self.selected.saturating_sub(1),
-            KeyCode::Down => self.selected += 1,
-            KeyCode::PageUp => self.selected = self.selected.saturating_sub(10),
-            KeyCode::PageDown => self.selected += 10,
-            KeyCode::Home => self.selected = 0,
-            KeyCode::End => self.selected = usize::MAX,
+            KeyCode::Up => self.selected_row = self.selected_row.saturating_sub(1),
+            KeyCode::Down => self.selected_row += 1,
+            KeyCode::PageUp => self.selected_row = self.selected_row.saturating_sub(10),
+            KeyCode::PageDown => self.selected_row += 10,
+            KeyCode::Home => self.selected_row = 0,
+            KeyCode::End => self.selected_row = usize::MAX,
             _ => {}
         }
-        let rows = self.table().map_or(0, |table| table.rows.len());
-        self.selected = self.selected.min(rows.saturating_sub(1));
+        let row_count = self.table().map_or(0, |table| table.rows.len());
+        self.selected_row = self.selected_row.min(row_count.saturating_sub(1));
         KeyAction::Nothing
     }
 
     fn select_view(&mut self, index: usize) -> KeyAction {
-        (self.view, self.samples, self.selected) = (View::value_variants()[index], None, 0);
+        (self.view, self.samples, self.selected_row) = (View::value_variants()[index], None, 0);
         KeyAction::ChangeView
     }
 
@@ -178,9 +178,9 @@ mod tests {
 
     fn state() -> State {
         let mut state = State::new(View::Drops);
-        let drop = |reason, count| json!({ "reason": reason, "count": count, "ports": [], "sentence": "" });
+        let drop_row = |reason, count| json!({ "reason": reason, "count": count, "ports": [], "sentence": "" });
         state.add_sample(
-            json!({ "drops": [drop("runt", 1), drop("storm", 9), drop("hairpin", 5)] }),
+            json!({ "drops": [drop_row("runt", 1), drop_row("storm", 9), drop_row("hairpin", 5)] }),
             0.0,
         );
         state
@@ -193,7 +193,7 @@ mod tests {
             'v' => KeyCode::Down,
             letter => KeyCode::Char(letter),
         };
-        let actions = keys.chars().map(|letter| state.press(key(letter).into()));
+        let actions = keys.chars().map(|letter| state.handle_key(key(letter).into()));
         actions.last().unwrap_or(KeyAction::Nothing)
     }
 
@@ -216,7 +216,7 @@ mod tests {
         press(&mut state, "/r\n>>>>>>>>");
         assert_eq!((reasons(&state).len(), state.sorting()), (3, (3, false)));
         press(&mut state, "/u\nvvvv");
-        assert_eq!((reasons(&state), state.selected), (vec!["runt".to_owned()], 0));
+        assert_eq!((reasons(&state), state.selected_row), (vec!["runt".to_owned()], 0));
     }
 
     #[test]
@@ -234,6 +234,6 @@ mod tests {
         // Ctrl-C quits even inside a prompt.
         assert_eq!(press(&mut state, "sq"), KeyAction::Nothing);
         let interrupt = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
-        assert_eq!(state.press(interrupt), KeyAction::Quit);
+        assert_eq!(state.handle_key(interrupt), KeyAction::Quit);
     }
 }

@@ -82,11 +82,11 @@ impl View {
         previous: Option<(&Value, f64)>,
     ) -> Result<ViewTable, serde_json::Error> {
         Ok(match self {
-            Self::Ports => ports_table(&Samples::read(latest, previous)?),
-            Self::Drops => drops_table(&Samples::read(latest, previous)?),
-            Self::Workers => workers_table(&Samples::read(latest, previous)?),
-            Self::Peers => peers_table(&Samples::read(latest, previous)?),
-            Self::Sas => sas_table(&Samples::read(latest, previous)?),
+            Self::Ports => ports_table(&Samples::parse(latest, previous)?),
+            Self::Drops => drops_table(&Samples::parse(latest, previous)?),
+            Self::Workers => workers_table(&Samples::parse(latest, previous)?),
+            Self::Peers => peers_table(&Samples::parse(latest, previous)?),
+            Self::Sas => sas_table(&Samples::parse(latest, previous)?),
             Self::Services => services_table(&Deserialize::deserialize(latest)?),
             Self::Connections => connections_table(Deserialize::deserialize(latest)?),
         })
@@ -122,11 +122,11 @@ struct Samples<V> {
 }
 
 impl<V: DeserializeOwned> Samples<V> {
-    fn read(latest: &Value, previous: Option<(&Value, f64)>) -> Result<Self, serde_json::Error> {
+    fn parse(latest: &Value, previous: Option<(&Value, f64)>) -> Result<Self, serde_json::Error> {
         let (previous, seconds) = previous.unzip();
         let previous = previous.map(V::deserialize).transpose()?;
-        let seconds = seconds.unwrap_or(1.0).max(1e-3);
-        Ok(Self { latest: V::deserialize(latest)?, previous, seconds })
+        let elapsed_secs = seconds.unwrap_or(1.0).max(1e-3);
+        Ok(Self { latest: V::deserialize(latest)?, previous, seconds: elapsed_secs })
     }
 
     /// The objects of the latest response, each with the previous one that has the same `key`.
@@ -160,11 +160,11 @@ fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
         let cells = vec![
             Cell::text(&port.name),
             Cell::text(&port.network),
-            Cell::amount(pair.rate(|port| port.drops)),
-            Cell::amount(pair.rate(|port| port.rx_packets)),
-            Cell::amount(pair.rate(|port| port.rx_bytes) * 8.0),
-            Cell::amount(pair.rate(|port| port.tx_packets)),
-            Cell::amount(pair.rate(|port| port.tx_bytes) * 8.0),
+            Cell::si_number(pair.rate(|port| port.drops)),
+            Cell::si_number(pair.rate(|port| port.rx_packets)),
+            Cell::si_number(pair.rate(|port| port.rx_bytes) * 8.0),
+            Cell::si_number(pair.rate(|port| port.tx_packets)),
+            Cell::si_number(pair.rate(|port| port.tx_bytes) * 8.0),
             Cell::text(state),
         ];
         let device = port.device.as_deref().unwrap_or(&port.kind);
@@ -183,8 +183,8 @@ fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
         let ports = drop.ports.iter().map(|entry| format!("{} ({})", entry.port, entry.count));
         let cells = vec![
             Cell::text(&drop.reason),
-            Cell::amount(pair.rate(|drop| drop.count)),
-            Cell::amount(count_to_f64(drop.count)),
+            Cell::si_number(pair.rate(|drop| drop.count)),
+            Cell::si_number(count_to_f64(drop.count)),
             Cell::text(Vec::from_iter(ports).join(", ")),
         ];
         Row { cells, detail: drop.sentence.clone() }
@@ -205,10 +205,10 @@ fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
             Cell::new(worker.worker.to_string(), worker.worker.into()),
             Cell::text(worker.core.map_or("any".to_owned(), |core| core.to_string())),
             Cell::new(format!("{:.1}%", load * 100.0), load),
-            Cell::amount(packets),
+            Cell::si_number(packets),
             Cell::new(format!("{:.1}", ratio(packets, batches)), ratio(packets, batches)),
-            Cell::amount(ratio(load * tsc_hz, packets)),
-            Cell::amount(pair.rate(|w| w.sleeps)),
+            Cell::si_number(ratio(load * tsc_hz, packets)),
+            Cell::si_number(pair.rate(|w| w.sleeps)),
         ];
         let detail = "Cycles per packet include all time awake, busy polling too.";
         Row { cells, detail: detail.to_owned() }
@@ -224,11 +224,11 @@ fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
         let cells = vec![
             Cell::text(&peer.name),
             Cell::text(&peer.address),
-            Cell::amount(pair.rate(|peer| peer.drops)),
-            Cell::amount(pair.rate(|peer| peer.rx_packets)),
-            Cell::amount(pair.rate(|peer| peer.rx_bytes) * 8.0),
-            Cell::amount(pair.rate(|peer| peer.tx_packets)),
-            Cell::amount(pair.rate(|peer| peer.tx_bytes) * 8.0),
+            Cell::si_number(pair.rate(|peer| peer.drops)),
+            Cell::si_number(pair.rate(|peer| peer.rx_packets)),
+            Cell::si_number(pair.rate(|peer| peer.rx_bytes) * 8.0),
+            Cell::si_number(pair.rate(|peer| peer.tx_packets)),
+            Cell::si_number(pair.rate(|peer| peer.tx_bytes) * 8.0),
             round_trip.map_or(Cell::text("-"), |us| Cell::new(format!("{us}us"), count_to_f64(us))),
         ];
         let (networks, endpoints, mtu) = (peer.networks.join(" "), peer.endpoints, peer.mtu);
@@ -246,7 +246,7 @@ fn sas_table(samples: &Samples<sas::View>) -> ViewTable {
             let mut cells =
                 Vec::from([&sa.peer, &sa.direction, &sa.spi, &sa.cipher].map(Cell::text));
             cells.extend(
-                [pair.rate(|sa| sa.packets), pair.rate(|sa| sa.bytes) * 8.0].map(Cell::amount),
+                [pair.rate(|sa| sa.packets), pair.rate(|sa| sa.bytes) * 8.0].map(Cell::si_number),
             );
             let (packets, number) = (sa.packets, sa.sequence_number);
             Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
@@ -263,8 +263,8 @@ fn services_table(view: &services::View) -> ViewTable {
                 Cell::text(&service.service),
                 Cell::text(address.as_deref().unwrap_or("-")),
                 Cell::text(&backend.backend),
-                Cell::amount(count_to_f64(backend.connections.try_into().unwrap_or(u64::MAX))),
-                Cell::amount(backend.weight.into()),
+                Cell::si_number(count_to_f64(backend.connections.try_into().unwrap_or(u64::MAX))),
+                Cell::si_number(backend.weight.into()),
                 Cell::text(&backend.state),
                 backend.health.as_ref().map_or(Cell::text("-"), Cell::text),
             ];
@@ -301,14 +301,14 @@ impl Cell {
     }
 
     /// A number in few digits: 12, 345k, 1.2M.
-    fn amount(number: f64) -> Self {
+    fn si_number(number: f64) -> Self {
         let units = ["", "k", "M", "G", "T"];
         let (mut value, mut unit) = (number, 0);
         while value >= 999.5 && unit + 1 < units.len() {
             (value, unit) = (value / 1000.0, unit + 1);
         }
-        let digits = usize::from(value < 9.95 && value > 0.0 && (unit > 0 || value < 0.95));
-        Self::new(format!("{value:.digits$}{}", units[unit]), number)
+        let decimals = usize::from(value < 9.95 && value > 0.0 && (unit > 0 || value < 0.95));
+        Self::new(format!("{value:.decimals$}{}", units[unit]), number)
     }
 }
 
@@ -329,7 +329,7 @@ mod tests {
 
     #[test]
     fn amounts_are_abbreviated_with_si_prefixes() {
-        let text = |number| Cell::amount(number).text;
+        let text = |number| Cell::si_number(number).text;
         let texts = [0.0, 0.25, 1.0, 67.0, 999.0, 1234.0, 99_960.0, 1e9, 1e15].map(text);
         assert_eq!(texts, ["0", "0.2", "1", "67", "999", "1.2k", "100k", "1.0G", "1000T"]);
     }
@@ -337,11 +337,11 @@ mod tests {
     #[test]
     fn rates_are_computed_from_two_samples() {
         let drops = |counts: &[(&str, u64)]| {
-            let drop = |(reason, count): &(&str, u64)| {
+            let drop_row = |(reason, count): &(&str, u64)| {
                 json!({ "reason": reason, "count": count, "sentence": "It was.",
                         "ports": [{ "port": "a", "count": count }] })
             };
-            json!({ "drops": counts.iter().map(drop).collect::<Vec<_>>() })
+            json!({ "drops": counts.iter().map(drop_row).collect::<Vec<_>>() })
         };
         let (old, new) =
             (drops(&[("runt", 7), ("storm", 0)]), drops(&[("runt", 67), ("storm", 2257)]));

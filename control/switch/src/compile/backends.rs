@@ -29,12 +29,12 @@ pub(super) fn backends(
             Some((eligibility, resolve(&backend.place, weight)?))
         });
     let candidates: Vec<_> = candidates.collect();
-    let mut active = candidates
+    let mut active_backends = candidates
         .iter()
         .filter(|(eligibility, (backend, _))| *eligibility == All && backend.weight > 0);
-    let has_active = active.clone().next().is_some();
+    let has_active = active_backends.clone().next().is_some();
     let prefers_local = service.spec.sharing.balance == Balance::LocalFirst
-        && active.any(|(_, (_, is_on_this_host))| *is_on_this_host);
+        && active_backends.any(|(_, (_, is_on_this_host))| *is_on_this_host);
     let with_weight = |(eligibility, (backend, is_on_this_host)): (_, (_, bool))| match eligibility
     {
         All if prefers_local && !is_on_this_host => Some(Backend { weight: 0, ..backend }),

@@ -76,7 +76,7 @@ mod tests {
             desired.lead_out(&config.outside, &mut skipped);
             assert!(skipped.is_empty(), "{skipped:?}");
             let old_revision = switch.tables.served;
-            switch.set(&desired, step);
+            switch.apply_desired(&desired, step);
             let (tables, oracle) = (&switch.tables, tables_of(switch.inventory.model()));
             assert_eq!((&tables.exit, tables.exit.is_some()), (&oracle.exit, has_egress), "{text}");
             let routes = |tables: &Tables| -> Vec<_> {

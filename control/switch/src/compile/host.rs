@@ -70,8 +70,8 @@ pub(crate) fn slot(published: Published) -> u32 {
 /// heddle's shared link lacks this IP version.
 pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAddr> {
     let subnets = &model.networks.get(OUTSIDE)?.spec.subnets;
-    let local = subnets.iter().find(|subnet| subnet.is_v4() == is_v4)?.gateway?;
-    Some(Frontend::target(slot, is_v4, local.into()).into())
+    let gateway_ip = subnets.iter().find(|subnet| subnet.is_v4() == is_v4)?.gateway?;
+    Some(Frontend::target(slot, is_v4, gateway_ip.into()).into())
 }
 
 /// The address that peers use for this host's published ports in one IP version: an underlay address, the advertised address or, as a last

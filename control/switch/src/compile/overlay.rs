@@ -52,7 +52,7 @@ pub(super) fn put_peer(tables: &mut Tables, model: &Model, paths: &PeerPaths, pe
     let Some(row) = peer_row(model, paths, underlay, peer) else { return };
     set_port(tables, peer.id, row);
     peer.spec.addresses().for_each(|address| tables.peers.insert(address.into(), peer.id));
-    aliases(peer).for_each(|alias| tables.aliases.insert(alias, peer.id));
+    alias_addresses(peer).for_each(|alias| tables.aliases.insert(alias, peer.id));
     paths.inbound(peer.id).for_each(|sa| tables.inbound.insert(Arc::clone(sa)));
 }
 
@@ -70,24 +70,24 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         Some(tunnels::Network { segment, vni, sealed })
     };
     // Every peer joins a network that has published ports, because external clients can reach those ports through any peer.
-    let is_shared =
+    let is_peer_network =
         |network: &&Arc<Network>| peer.segments.contains(&network.id) || network.publishes;
     let mut networks: Vec<_> =
-        model.networks.values().filter(is_shared).filter_map(tunnel_network).collect();
+        model.networks.values().filter(is_peer_network).filter_map(tunnel_network).collect();
     networks.sort_unstable();
     let template = |macs| {
         let (source, destination) = (underlay.address, peer.spec.address);
         Template::new(&Ends { macs, source, destination, port: underlay.spec.vxlan_port })
     };
     let hops = paths.macs(peer.id).into_iter().filter_map(template).collect();
-    let message_limit = Some(super::snooping::limit(networks.len()));
+    let message_limit = Some(super::snooping::message_limiter(networks.len()));
     let is_encrypted = networks.iter().any(|network| network.sealed);
     let path_mtu = paths.mtu(peer.id);
-    let is_tunnel =
+    let is_tunnel_mode =
         paths.sealing(peer.id).is_some_and(|sealing| sealing.iter().any(|sa| sa.tunnel));
     // Tunnel mode adds a second IP header.
     let tunnel_header_bytes = match underlay.address {
-        _ if !is_tunnel || !is_encrypted => 0,
+        _ if !is_tunnel_mode || !is_encrypted => 0,
         IpAddr::V4(_) => 20,
         IpAddr::V6(_) => 40,
     };
@@ -130,14 +130,14 @@ pub(super) fn remove_addresses(tables: &mut Tables, peer: &Peer) {
             tables.peers.remove(address);
         }
     }
-    for alias in aliases(peer) {
+    for alias in alias_addresses(peer) {
         if tables.aliases.find(alias) == Some(peer.id) {
             tables.aliases.remove(alias);
         }
     }
 }
 
-fn aliases(peer: &Peer) -> impl Iterator<Item = Address> {
+fn alias_addresses(peer: &Peer) -> impl Iterator<Item = Address> {
     [true, false].into_iter().map(|is_v4| alias(peer.spec.address.into(), is_v4))
 }
 

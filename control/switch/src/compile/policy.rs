@@ -46,13 +46,13 @@ pub(super) fn put(tables: &mut Tables, model: &Model, network: &Network) {
 
 /// Recompiles the rules that refer to a name affected by `changes`.
 pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model) {
-    let names: BTreeSet<&str> = changes.iter().flat_map(names).collect();
+    let names: BTreeSet<&str> = changes.iter().flat_map(affected_names).collect();
     if names.is_empty() {
         return;
     }
-    let is_named = |rule: &Rule| rule.names().any(|name| names.contains(name));
+    let is_affected = |rule: &Rule| rule.names().any(|name| names.contains(name));
     for network in model.networks.values() {
-        if network.spec.acl.iter().flatten().any(is_named) {
+        if network.spec.acl.iter().flatten().any(is_affected) {
             put(tables, model, network);
         }
     }
@@ -70,7 +70,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model) {
 }
 
 /// The names whose addresses a change may affect.
-fn names(change: &Change) -> Vec<&str> {
+fn affected_names(change: &Change) -> Vec<&str> {
     match change {
         Change::EndpointAdded(object) | Change::EndpointRemoved(object) => vec![&object.spec.name],
         Change::EndpointChanged { old, new } => vec![&old.spec.name, &new.spec.name],
@@ -189,7 +189,7 @@ mod tests {
         let mut switch = Incremental::new(0);
         let (mut old_rules, mut hits) = ([None, None], 0);
         for (step, (text, expected)) in (1..).zip(steps) {
-            switch.set(&desired_of(&text), step);
+            switch.apply_desired(&desired_of(&text), step);
             let (tables, model) = (&switch.tables, switch.inventory.model());
             let new_rules = rules(tables, model);
             let endpoint = model.endpoints.get("b");

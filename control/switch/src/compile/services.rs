@@ -21,7 +21,7 @@ use pipelines::tables::{Identity, Tables};
 
 use super::backends::backends;
 use super::host::slot;
-use super::{overlay, seconds};
+use super::{overlay, to_seconds};
 use crate::adjacency::PeerPaths;
 
 /// The next version of each service that is about to change; `None` if it will be removed.
@@ -53,7 +53,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     let may_change_ports = !rebuilt_networks.is_empty()
         || changed_services().next().is_some()
         || changes.iter().any(is_underlay_change);
-    if may_change_ports && publish(tables, model) {
+    if may_change_ports && put_published(tables, model) {
         // Rewrite all peers' rows, because every peer joins each network that has published ports.
         overlay::put_underlay(tables, model, paths);
     }
@@ -72,13 +72,13 @@ pub(crate) fn close_lost_ports(tables: &Tables, model: &Model, next: &NextServic
 
 /// Whether `next` lacks one of a service's listeners or published ports.
 pub(crate) fn loses_ports(service: &model::Service, next: &config::Service) -> bool {
-    let is_lost = |port: &ListenerConfig| {
+    let is_port_removed = |port: &ListenerConfig| {
         service.vips.iter().any(|vip| !has_listener(next, *vip, port))
             || port.published.is_some() && !has_published(next, port)
     };
     let old = &service.spec;
     (&old.ports, &old.vips, old.mode) != (&next.ports, &next.vips, next.mode)
-        && service.ports.iter().any(is_lost)
+        && service.ports.iter().any(is_port_removed)
 }
 
 /// Whether `service` may still listen at `vip` on any of the ports of the listener `old`.
@@ -104,11 +104,11 @@ fn overlap(first: RangeInclusive<u16>, second: RangeInclusive<u16>) -> bool {
 }
 
 /// Maps published ports to their services' networks. Returns whether the mapping has changed.
-pub(super) fn publish(tables: &mut Tables, model: &Model) -> bool {
+pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
     let frontends = model.services.values().flat_map(|service| {
         let expand = |port: &ListenerConfig| {
             let ports = port.published_ports().into_iter().flatten();
-            first_frontends(port)
+            base_frontends(port)
                 .flat_map(move |first| ports.clone().map(move |port| Frontend { port, ..first }))
         };
         service.ports.iter().flat_map(expand).map(|frontend| (frontend, service.segment))
@@ -132,7 +132,7 @@ pub(super) fn publish(tables: &mut Tables, model: &Model) -> bool {
 
 /// The first published port of a listener, once per IP version. Both are needed even if this host has an address in only one, because a
 /// client may arrive through another host or the proxy.
-fn first_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> + use<> {
+fn base_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> + use<> {
     let protocol = listener.protocol;
     let published = listener.published.and_then(|value| Some((slot(value), value.port?)));
     let both_versions =
@@ -188,7 +188,7 @@ pub(super) fn put<'m>(
         }
         let backends =
             if is_open { backends(model, service, is_v4, port.port, is_local) } else { Vec::new() };
-        let settings = settings(&service.spec.sharing, port.protocol);
+        let settings = balance_settings(&service.spec.sharing, port.protocol);
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
         let mut compiled_ports = compiled_ports.borrow_mut();
         let siblings = compiled_ports.entry(&service.spec.name).or_default();
@@ -214,16 +214,16 @@ pub(super) fn put<'m>(
     });
     let published = ports().flat_map(|(service, port)| {
         let is_local = port.published.is_some_and(|published| published.is_local);
-        let is_open = next(service).is_none_or(|next| has_published(next, port));
+        let is_retained = next(service).is_none_or(|next| has_published(next, port));
         let (compile, old_table) = (&compile, &old_table);
-        first_frontends(port).map(move |frontend| {
-            let previous = old_table.published(frontend);
+        base_frontends(port).map(move |frontend| {
+            let old_service = old_table.published(frontend);
             let scope = (frontend.is_v4, frontend.port, is_local);
-            (frontend, compile(service, port, scope, is_open, previous))
+            (frontend, compile(service, port, scope, is_retained, old_service))
         })
     });
     let frontends = ports().flat_map(|(service, port)| {
-        first_frontends(port).filter_map(|frontend| {
+        base_frontends(port).filter_map(|frontend| {
             let vip = service.vips.iter().find(|vip| vip.is_ipv4() == frontend.is_v4)?;
             let socket = Socket { address: (*vip).into(), port: port.port };
             Some((Listener { protocol: port.protocol, socket }, frontend))
@@ -244,9 +244,9 @@ pub(super) fn put<'m>(
 type ListenerConfig = config::service::Listener;
 type PreviousService<'s> = Option<&'s Arc<Service>>;
 
-fn settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
+fn balance_settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
     let defaults = Settings::of(protocol);
-    let idle = |time: Interval| IdleTimeout::at_least(seconds(time));
+    let idle_timeout = |time: Interval| IdleTimeout::at_least(to_seconds(time));
     let idle_time = match protocol {
         protocol::TCP => policy.idle.tcp,
         protocol::UDP => policy.idle.udp,
@@ -257,8 +257,8 @@ fn settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
             config::Balance::LeastConnections => Balance::LeastConnections,
             config::Balance::Maglev | config::Balance::LocalFirst => Balance::Maglev,
         },
-        affinity: policy.affinity.0.map(idle),
-        idle: idle_time.map_or(defaults.idle, idle),
+        affinity: policy.affinity.0.map(idle_timeout),
+        idle: idle_time.map_or(defaults.idle, idle_timeout),
         masquerade: policy.masquerade,
     }
 }

@@ -18,7 +18,7 @@ const MAX_MESSAGE_RATE: u64 = 500;
 
 /// The per-port rate limit on IGMP and MLD messages, so that one port cannot starve others. It
 /// scales with `networks`, because a peer reports in all shared networks at once.
-pub(super) fn limit(networks: usize) -> Arc<RateLimiter> {
+pub(super) fn message_limiter(networks: usize) -> Arc<RateLimiter> {
     let networks = u64::try_from(networks).unwrap_or(u64::MAX);
     Arc::new(RateLimiter::new(MAX_MESSAGE_RATE.saturating_mul(networks)))
 }
@@ -27,8 +27,8 @@ pub(super) fn limit(networks: usize) -> Arc<RateLimiter> {
 pub(super) fn put(row: &mut Segment, network: &Network) {
     let old_snooping = row.snooping.take();
     row.snooping = network.spec.multicast_snooping.then(|| {
-        let unchanged = old_snooping.filter(|old_snooping| old_snooping.host == network.host);
-        unchanged.unwrap_or_else(|| {
+        let kept_snooping = old_snooping.filter(|old_snooping| old_snooping.host == network.host);
+        kept_snooping.unwrap_or_else(|| {
             Arc::new(Snooping { host: network.host, open: row.members.to_vec() })
         })
     });
@@ -50,10 +50,10 @@ pub fn apply(tables: &Tables, updates: &GroupUpdates) -> Tables {
         let row = tables.segment(*segment);
         let snooping = row.and_then(|row| Some((row.snooping.as_ref()?, &row.members)));
         let Some((snooping, members)) = snooping else { continue };
-        let open_ports = ports.iter().filter(|port| members.binary_search(port).is_ok());
-        let open_ports: Vec<PortId> = open_ports.copied().collect();
-        if snooping.open != open_ports {
-            let new_snooping = Snooping { open: open_ports, ..**snooping };
+        let flood_ports = ports.iter().filter(|port| members.binary_search(port).is_ok());
+        let flood_ports: Vec<PortId> = flood_ports.copied().collect();
+        if snooping.open != flood_ports {
+            let new_snooping = Snooping { open: flood_ports, ..**snooping };
             tables.segments.row_mut(segment.index()).snooping = Some(Arc::new(new_snooping));
         }
     }

@@ -8,7 +8,7 @@ use pipelines::tables::{Role, Tables};
 pub const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The tables as text, one line per row that is in use.
-pub fn print_tables(tables: &Tables) -> String {
+pub fn format_tables(tables: &Tables) -> String {
     let mut lines = Vec::new();
     for (number, row) in tables.segments.iter().enumerate().filter(|(_, row)| row.ageing > 0) {
         let (gateway, host) = (row.gateway.as_deref(), row.host.as_ref().map(|host| host.port));
@@ -22,9 +22,9 @@ pub fn print_tables(tables: &Tables) -> String {
     lines.extend(rules.map(|(segment, rules)| format!("rules of segment {segment}: {rules:?}")));
     let ports = tables.ports.iter().enumerate().filter(|(_, row)| row.role != Role::Vacant);
     lines.extend(ports.map(|(number, row)| format!("port {number}: {row:?}")));
-    let mut stations: Vec<_> = tables.stations.iter().collect();
-    stations.sort_by_key(|(key, _)| key.word());
-    for (key, port) in stations {
+    let mut mac_entries: Vec<_> = tables.stations.iter().collect();
+    mac_entries.sort_by_key(|(key, _)| key.word());
+    for (key, port) in mac_entries {
         lines.push(format!("station {} in {}: {port:?}", key.mac(), key.segment()));
     }
     for (neighbor, mac) in sorted(tables.neighbors.iter()) {

@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::compile::testing::{SEED, print_tables};
+use crate::compile::testing::{SEED, format_tables};
 
 /// How a network is attached to a parent. The flag selects one of two devices.
 #[derive(Debug, Clone)]
@@ -55,8 +55,8 @@ fn scenario() -> impl Strategy<Value = Scenario> {
     let options = (any::<bool>(), any::<bool>(), 1400u16..1403, 1u8..4);
     let network = prop::option::weighted(0.8, (attachment(), options));
     let endpoint = prop::option::weighted(0.7, 0usize..5);
-    let shift = prop::option::of(0usize..9);
-    (prop::array::uniform5(network), prop::array::uniform9(endpoint), shift)
+    let mac_rotation = prop::option::of(0usize..9);
+    (prop::array::uniform5(network), prop::array::uniform9(endpoint), mac_rotation)
 }
 
 fn network_body(number: usize, attachment: &Attachment, options: Options) -> Value {
@@ -96,7 +96,7 @@ fn network_body(number: usize, attachment: &Attachment, options: Options) -> Val
     body
 }
 
-fn desired((networks, endpoints, shift): &Scenario) -> Desired {
+fn desired_state((networks, endpoints, shift): &Scenario) -> Desired {
     let mut desired = Desired::default();
     for (number, network) in networks.iter().enumerate() {
         let Some((attachment, options)) = network else { continue };
@@ -130,7 +130,7 @@ proptest! {
     fn incremental_compilation_agrees_with_full_compilation(scenarios in prop::collection::vec(scenario(), 1..7)) {
         let mut switch = Incremental::new(60);
         for (step, scenario) in (0..).zip(&scenarios) {
-            switch.set(&desired(scenario), step * 100);
+            switch.apply_desired(&desired_state(scenario), step * 100);
         }
     }
 }
@@ -170,7 +170,7 @@ impl Incremental {
         Self { tables: tables_of(inventory.model()), inventory }
     }
 
-    pub(super) fn set(&mut self, desired: &Desired, now_secs: u64) {
+    pub(super) fn apply_desired(&mut self, desired: &Desired, now_secs: u64) {
         self.apply(self.inventory.plan(desired, Duration::from_secs(now_secs)).unwrap());
     }
 
@@ -182,7 +182,7 @@ impl Incremental {
         for changes in [removals, additions] {
             self.tables = apply(&self.tables, &changes, model, &paths);
         }
-        assert_eq!(print_tables(&self.tables), print_tables(&tables_of(model)));
+        assert_eq!(format_tables(&self.tables), format_tables(&tables_of(model)));
         check_members(&self.tables);
         self.inventory = plan.next;
         self.inventory.release(&plan.retired).unwrap();
@@ -207,7 +207,7 @@ fn bridge_with_two_endpoints_compiles_to_expected_rows() {
                 subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]\n\
                 [[port]]\nnetwork = \"web\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\n";
-    assert_eq!(print_tables(&tables_of(inventory_of(text).model())), BRIDGE_ROWS);
+    assert_eq!(format_tables(&tables_of(inventory_of(text).model())), BRIDGE_ROWS);
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn parent_device_with_three_networks_compiles_to_expected_rows() {
                 trunk = [10, 20]\nnative = 1\nmac_limit = 7\n\
                 [[port]]\nnetwork = \"lan10\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"all\"\nname = \"vm\"\nkind = \"memory\"\n";
-    assert_eq!(print_tables(&tables_of(inventory_of(text).model())), PARENT_ROWS);
+    assert_eq!(format_tables(&tables_of(inventory_of(text).model())), PARENT_ROWS);
 }
 
 /// The default limit exists because each flooded frame is copied to every peer.

@@ -41,7 +41,7 @@ fn duplicate_mac_messages_name_ports_and_networks() {
         "MAC 02:00:00:00:00:05 (network `web`) moved to a removed port",
     ];
     assert_eq!(Vec::from_iter(duplicates.rows().map(Row::message)), expected);
-    assert_eq!(duplicates.warnings.count, 4, "a plain move is not logged");
+    assert_eq!(duplicates.warnings.logged_count, 4, "a plain move is not logged");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn events_are_counted_once_across_workers_and_polls() {
     }
     let row = duplicates.rows().next().unwrap();
     assert_eq!((row.count, row.last), (3 * 67, Tick(67)));
-    assert_eq!(duplicates.warnings.count, 1, "a new minute has a new warning");
+    assert_eq!(duplicates.warnings.logged_count, 1, "a new minute has a new warning");
     duplicates.follow(workers.iter(), model, Tick(68 + ROW_TTL_SECS));
     assert_eq!(duplicates.rows().count(), 0, "the row has expired");
 }
@@ -71,12 +71,12 @@ fn flood_of_duplicate_macs_yields_a_bounded_number_of_entries_and_warnings() {
         // Log slots are reusable after three seconds.
         let now = Tick(1000 + 4 * second);
         (0..1000).for_each(|n| log.note(event(model, second * 1000 + n, Outcome::Misplaced), now));
-        let old_count = duplicates.warnings.count;
+        let old_count = duplicates.warnings.logged_count;
         duplicates.follow([&log].into_iter(), model, now);
-        warning_count += duplicates.warnings.count.saturating_sub(old_count);
+        warning_count += duplicates.warnings.logged_count.saturating_sub(old_count);
         assert!(duplicates.rows().count() <= MAX_ROWS);
         assert!(duplicates.warnings.last_warned.len() <= 2 * MAX_WARNINGS as usize);
-        assert!(duplicates.last_read.len() <= 256);
+        assert!(duplicates.slot_cursors.len() <= 256);
     }
     assert_eq!(duplicates.rows().count(), MAX_ROWS);
     assert!(warning_count <= 5 * MAX_WARNINGS, "{warning_count} in four minutes");

@@ -36,7 +36,9 @@ impl HostNetwork {
                 Change::ServiceChanged { old: previous, new } => {
                     (of_service(previous), of_service(new))
                 }
-                Change::NetworkChanged { new, .. } => (of_network(old, new), of_network(next, new)),
+                Change::NetworkChanged { new, .. } => {
+                    (network_entries(old, new), network_entries(next, new))
+                }
                 _ => continue,
             };
             if old_entries != new_entries {
@@ -50,14 +52,14 @@ impl HostNetwork {
                 && let Some(network) =
                     next.networks.get(&port.spec.network).filter(|_| port.is_host_port())
             {
-                additions.extend(of_network(next, network));
+                additions.extend(network_entries(next, network));
             }
         }
         removals
             .into_iter()
             .for_each(|(network, address, _)| set_entry(old, network, address, None));
-        let permanent = additions.into_iter().filter(|(.., mac)| mac.is_some());
-        permanent.for_each(|(network, address, mac)| set_entry(next, network, address, mac));
+        let static_entries = additions.into_iter().filter(|(.., mac)| mac.is_some());
+        static_entries.for_each(|(network, address, mac)| set_entry(next, network, address, mac));
     }
 }
 
@@ -75,7 +77,7 @@ fn of_service(service: &Service) -> Vec<Entry<'_>> {
     service.vips.iter().map(|vip| (&*service.spec.network, *vip, Some(RELAY_MAC))).collect()
 }
 
-fn of_network<'a>(model: &'a Model, network: &'a model::Network) -> Vec<Entry<'a>> {
+fn network_entries<'a>(model: &'a Model, network: &'a model::Network) -> Vec<Entry<'a>> {
     let endpoints =
         model.endpoints_of(&network.spec.name).flat_map(|endpoint| of_endpoint(model, endpoint));
     endpoints.chain(model.services_of(network.id).flat_map(|service| of_service(service))).collect()

@@ -63,7 +63,7 @@ pub(super) fn forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
                 Forward::to_placeholders(Publication { protocol, ports, address, targets });
             for placeholder in std::mem::take(&mut forward.sockets) {
                 let is_v4 = placeholder.is_ipv4();
-                let socket = target(model, network, service, listener, is_v4);
+                let socket = port_target(model, network, service, listener, is_v4);
                 let socket =
                     socket.filter(|target| routes.is_on_link(model, &network.spec, target.ip()));
                 match (socket, model.routing(&network.spec.name).mode(is_v4)) {
@@ -93,7 +93,7 @@ fn exclude_routed(forward: &mut Forward) {
 }
 
 /// The DNAT target of a published port in its network: its container, or the service's VIP.
-fn target(
+fn port_target(
     model: &Model,
     network: &Network,
     service: &Service,
@@ -124,11 +124,11 @@ pub(super) fn mapped_ports(model: &Model) -> Vec<MappedPort> {
 
 /// Whether a service's backends can have an address of this IP version.
 fn has_version(network: &Network, service: &Service, is_v4: bool) -> bool {
-    let may_have = |backend: &config::service::Backend| match backend.place {
+    let may_have_version = |backend: &config::service::Backend| match backend.place {
         config::service::BackendTarget::Endpoint(_) => true,
         config::service::BackendTarget::Address(address, _) => address.is_ipv4() == is_v4,
     };
     let backends = &service.spec.backends;
     network.spec.subnets.iter().any(|subnet| subnet.is_v4() == is_v4)
-        && (backends.is_empty() || backends.iter().any(may_have))
+        && (backends.is_empty() || backends.iter().any(may_have_version))
 }

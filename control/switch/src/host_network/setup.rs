@@ -68,11 +68,11 @@ fn bridged(model: &Model, prefix: IpNet, network: &str) -> Option<BridgedSubnet>
 
 /// The subnets of the networks that the host is a member of.
 pub(super) fn candidates(model: &Model) -> Vec<Candidate> {
-    let members = model.networks.values().map(|network| &network.spec);
-    let members =
-        members.filter(|network| model.includes_host() && Outside::includes_host(network));
-    let subnets =
-        members.flat_map(|network| network.subnets.iter().map(move |subnet| (network, subnet)));
+    let host_networks = model.networks.values().map(|network| &network.spec);
+    let host_networks =
+        host_networks.filter(|network| model.includes_host() && Outside::includes_host(network));
+    let subnets = host_networks
+        .flat_map(|network| network.subnets.iter().map(move |subnet| (network, subnet)));
     subnets
         .filter(|(network, subnet)| {
             model.routing(&network.name).mode(subnet.is_v4()) != GatewayMode::Isolated

@@ -17,18 +17,18 @@ use super::filters::Filters;
 pub(super) type Translation = (Link, Vec<Station>);
 
 pub(super) fn update(filters: &mut Filters<Translation>, model: &Model) {
-    const CONSEQUENCE: &str = "ipvlan endpoints send with their own MAC addresses";
-    match desired(model) {
+    const FAILURE_EFFECT: &str = "ipvlan endpoints send with their own MAC addresses";
+    match desired_filters(model) {
         Ok(desired) => {
-            filters.apply(desired, CONSEQUENCE, |netlink, handle, (parent, stations)| {
+            filters.apply(desired, FAILURE_EFFECT, |netlink, handle, (parent, stations)| {
                 ipvlan::attach(netlink, parent, handle, stations)
             })
         }
-        Err(error) => tracing::error!(%error, "{CONSEQUENCE}"),
+        Err(error) => tracing::error!(%error, "{FAILURE_EFFECT}"),
     }
 }
 
-fn desired(model: &Model) -> Result<BTreeMap<String, Translation>, netlink::Error> {
+fn desired_filters(model: &Model) -> Result<BTreeMap<String, Translation>, netlink::Error> {
     let mut desired = BTreeMap::<_, Translation>::new();
     for network in model.networks.values() {
         let parent =
@@ -47,14 +47,14 @@ fn desired(model: &Model) -> Result<BTreeMap<String, Translation>, netlink::Erro
 /// The MAC and IP addresses of a network's gateway and endpoints, for the ipvlan translation.
 fn stations(model: &Model, network: &Network, tagging: Option<Tagging>) -> Vec<Station> {
     let vlan = network.vlan.filter(|vid| tagging == Some(Tagging::Tagged(*vid)));
-    let station = |mac, mut addresses: Vec<IpAddr>| {
+    let to_entry = |mac, mut addresses: Vec<IpAddr>| {
         addresses.push(link_local(mac).into());
         Station { vlan, mac, addresses }
     };
     let gateways = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
     let endpoints = model.endpoints_of(&network.spec.name);
     let endpoints = endpoints.map(|endpoint| {
-        station(endpoint.mac, endpoint.addresses.iter().map(IpNet::addr).collect())
+        to_entry(endpoint.mac, endpoint.addresses.iter().map(IpNet::addr).collect())
     });
-    endpoints.chain([station(network.gateway_mac, gateways.collect())]).collect()
+    endpoints.chain([to_entry(network.gateway_mac, gateways.collect())]).collect()
 }

@@ -32,14 +32,14 @@ pub(super) struct MacvlanParent {
 
 impl Macvlans {
     pub(super) fn update(&mut self, model: &Model, ports: &Ports) {
-        let mut desired = match desired(model, ports) {
+        let mut desired = match desired_filters(model, ports) {
             Ok(desired) => desired,
             Err(error) => return tracing::warn!(%error, "cannot list the host's macvlan devices"),
         };
         let xdp_parents =
             desired.extract_if(.., |_, members| members.uses_xdp).map(|(parent, _)| parent);
-        let already_warned = std::mem::replace(&mut self.warned_parents, xdp_parents.collect());
-        for parent in self.warned_parents.difference(&already_warned) {
+        let old_warned = std::mem::replace(&mut self.warned_parents, xdp_parents.collect());
+        for parent in self.warned_parents.difference(&old_warned) {
             tracing::warn!(
                 parent,
                 "the host's macvlan devices do not reach endpoints while the parent uses AF_XDP; \
@@ -54,7 +54,7 @@ impl Macvlans {
 }
 
 /// The parents that have both endpoints and macvlan devices.
-fn desired(
+fn desired_filters(
     model: &Model,
     ports: &Ports,
 ) -> Result<BTreeMap<String, MacvlanParent>, netlink::Error> {
@@ -68,7 +68,7 @@ fn desired(
         let Some(parent) = netlink.link(&uplink.device)?.map(|link| link.index) else { continue };
         let devices = macvlans.iter().filter(|link| link.up && link.lower == Some(parent));
         let devices: Vec<_> = devices.map(|link| (link.index, link.mac)).collect();
-        let macs = macs(model, &uplink.device);
+        let macs = endpoint_macs(model, &uplink.device);
         if !devices.is_empty() && !macs.is_empty() {
             let uses_xdp = ports.port(uplink.id).is_some_and(Port::is_raw);
             desired
@@ -80,7 +80,7 @@ fn desired(
 
 /// The MAC addresses of the gateways and endpoints on a parent. Isolated networks are left out, as
 /// in macvlan's private mode.
-fn macs(model: &Model, device: &str) -> Vec<MacAddr> {
+fn endpoint_macs(model: &Model, device: &str) -> Vec<MacAddr> {
     let is_bridged = |network: &Network| {
         let parent = network.spec.parent.as_ref().filter(|_| !network.spec.isolated);
         parent.is_some_and(|parent| parent.kind == ParentKind::Macvlan && parent.device == device)

@@ -16,8 +16,8 @@ use netdev::netns::Identity;
 pub(super) struct Bindings(RefCell<HashMap<(Identity, Queue), Socket>>);
 
 struct Socket {
-    parameters: Vec<u64>,
-    meter: Arc<Meter>,
+    ring_state: Vec<u64>,
+    stats: Arc<Meter>,
 }
 
 impl Bindings {
@@ -25,16 +25,16 @@ impl Bindings {
     /// [`AfXdp::reclaim`], which are empty if the kernel holds none of its frames.
     pub(super) fn replace(&self, netns: Identity, queue: Queue, socket: &AfXdp) -> Vec<u64> {
         let mut sockets = self.0.borrow_mut();
-        sockets.retain(|_, other| other.meter.is_open() || other.meter.read().quarantined > 0);
-        let socket = Socket { parameters: socket.parameters(), meter: Arc::clone(socket.meter()) };
-        let previous = sockets.insert((netns, queue), socket);
+        sockets.retain(|_, other| other.stats.is_open() || other.stats.read().quarantined > 0);
+        let socket = Socket { ring_state: socket.parameters(), stats: Arc::clone(socket.meter()) };
+        let old_socket = sockets.insert((netns, queue), socket);
         // If the previous socket is still open, it is on another device: its namespace was deleted and the kernel reused the namespace's
         // ID.
-        previous.filter(|old| !old.meter.is_open()).map(|old| old.parameters).unwrap_or_default()
+        old_socket.filter(|old| !old.stats.is_open()).map(|old| old.ring_state).unwrap_or_default()
     }
 
     pub(super) fn is_in_use(&self, netns: Identity, device: u32) -> bool {
         let first_queue = (netns, Queue { device, number: 0 });
-        self.0.borrow().get(&first_queue).is_some_and(|socket| socket.meter.is_open())
+        self.0.borrow().get(&first_queue).is_some_and(|socket| socket.stats.is_open())
     }
 }

@@ -49,8 +49,8 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
             // The container engine configures addresses and routes.
             let (addresses, gateways, source_routes) = Default::default();
             let config = DeviceConfig { addresses, gateways, source_routes, ..config(name) };
-            let moved_to = netns.as_ref().map(path);
-            PortSpec::Engine(EngineDevice { moved_to, config, veth_io: *io })
+            let target_netns = netns.as_ref().map(path);
+            PortSpec::Engine(EngineDevice { target_netns, config, veth_io: *io })
         }
         config::Device::Memory | config::Device::Pcap => PortSpec::Memory,
     }

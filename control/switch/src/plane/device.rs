@@ -85,16 +85,16 @@ pub enum DeviceError {
 
 /// The transmit queue length. The kernel's default of 1,000 drops GSO packets when eight TCP
 /// streams burst.
-const QUEUE_LENGTH: u32 = 4096;
+const TX_QUEUE_LEN: u32 = 4096;
 
 /// How long to wait for the kernel to act on a carrier change. It takes a millisecond, unless the
 /// machine is very busy or the device was set down externally.
 const CARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub(super) fn change(netns: &Netns, config: &DeviceConfig) -> Result<(), DeviceError> {
+pub(super) fn reconfigure(netns: &Netns, config: &DeviceConfig) -> Result<(), DeviceError> {
     netns.run(|| {
         let mut netlink = Netlink::open()?;
-        let link = link(&mut netlink, &config.name)?;
+        let link = find_link(&mut netlink, &config.name)?;
         configure(&mut netlink, &link, config)
     })?
 }
@@ -104,7 +104,7 @@ pub(super) fn change(netns: &Netns, config: &DeviceConfig) -> Result<(), DeviceE
 pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let (mut netlink, deadline) = (connect(netns)?, Instant::now() + CARRIER_TIMEOUT);
     let is_pending = |link: Link| link.up && !link.running;
-    while is_pending(link(&mut netlink, name)?) && Instant::now() < deadline {
+    while is_pending(find_link(&mut netlink, name)?) && Instant::now() < deadline {
         std::thread::sleep(CARRIER_TIMEOUT / 100);
     }
     Ok(())
@@ -114,7 +114,7 @@ pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), Device
 /// Otherwise traffic would wait up to a second for the next solicitation.
 pub(super) fn flush_unresolved_neighbors(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let mut netlink = connect(netns)?;
-    let index = link(&mut netlink, name)?.index;
+    let index = find_link(&mut netlink, name)?.index;
     Ok(netlink.forget_unresolved_neighbors(index).map(drop)?)
 }
 
@@ -151,7 +151,7 @@ pub(super) fn delete_links(
     netlink.links()?.into_iter().filter(is_stale).try_for_each(|link| netlink.delete(link.index))
 }
 
-pub(super) fn link(netlink: &mut Netlink, name: &str) -> Result<Link, DeviceError> {
+pub(super) fn find_link(netlink: &mut Netlink, name: &str) -> Result<Link, DeviceError> {
     netlink.link(name)?.ok_or_else(|| DeviceError::Vanished(name.to_owned()))
 }
 
@@ -196,7 +196,7 @@ pub(super) fn configure_link(
     if link.kind.as_deref() == Some("tun") && link.discipline.as_deref() != Some(NO_QUEUE) {
         netlink.remove_queue(link.index)?;
     }
-    netlink.set_queue_length(link.index, QUEUE_LENGTH)?;
+    netlink.set_queue_length(link.index, TX_QUEUE_LEN)?;
     // `hostnet` manages the addresses of the host's own devices.
     let port = config.alias.strip_prefix(&config.instance).unwrap_or_default();
     if Outside::is_host_port(port) && !link.up {

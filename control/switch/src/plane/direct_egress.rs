@@ -23,11 +23,12 @@ pub(super) fn move_to_kernel(addresses: &[IpAddr], tables: &Tables, table: &Tabl
     if addresses.is_empty() {
         return;
     }
-    let is_direct = |connection: &Connection| is_direct(tables, addresses, connection);
-    let connections = table.iter(now).filter(|(entry, phase)| is_direct(entry) && !phase.is_over());
+    let needs_move = |connection: &Connection| is_direct(tables, addresses, connection);
+    let connections =
+        table.iter(now).filter(|(entry, phase)| needs_move(entry) && !phase.is_over());
     let connections: Vec<_> = connections.map(|(entry, _)| entry).collect();
     // Remove the entries without aborting them, so that neither end of a connection is reset.
-    table.retain(now, |entry| !is_direct(entry));
+    table.retain(now, |entry| !needs_move(entry));
     if connections.is_empty() {
         return;
     }

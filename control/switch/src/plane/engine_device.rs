@@ -29,7 +29,7 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_micros(500);
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct EngineDevice {
     /// The namespace that the engine moves the device to, if known.
-    pub moved_to: Option<PathBuf>,
+    pub target_netns: Option<PathBuf>,
     pub config: DeviceConfig,
     /// The I/O mode of heddle's end of a veth; `None` for a TAP.
     pub veth_io: Option<Io>,
@@ -57,7 +57,7 @@ impl DeviceKind for EngineDevice {
         if self.veth_io.is_some() {
             veth::set_near_mtu(resources, &self.config)?;
         }
-        let Some((netns, link)) = self.find()? else { return Ok(()) };
+        let Some((netns, link)) = self.locate_device()? else { return Ok(()) };
         Ok(connect(&netns)?.set_mtu(link.index, self.config.mtu.bytes().into())?)
     }
 
@@ -66,7 +66,7 @@ impl DeviceKind for EngineDevice {
     }
 
     fn container_device(&self) -> Option<(PathBuf, String)> {
-        let (netns, link) = self.find().ok()??;
+        let (netns, link) = self.locate_device().ok()??;
         Some((netns.path().to_owned(), link.name))
     }
 }
@@ -75,7 +75,7 @@ impl EngineDevice {
     /// Deletes the device, and returns as soon as it is gone. The kernel acknowledges a deletion only about 20 ms later, after
     /// `rcu_barrier` (`netdev_run_todo` in Linux's `net/core/dev.c`), so a separate thread waits for the acknowledgement.
     pub(super) fn remove(&self) -> Result<(), DeviceError> {
-        let Some((netns, link)) = self.find()? else { return Ok(()) };
+        let Some((netns, link)) = self.locate_device()? else { return Ok(()) };
         let (mut netlink, mut deleter) = (connect(&netns)?, connect(&netns)?);
         let index = link.index;
         if let Ok(deletion) = thread::Builder::new().spawn(move || deleter.delete(index)) {
@@ -93,16 +93,16 @@ impl EngineDevice {
     }
 
     /// Whether the device is in heddle's namespace: the engine has not moved it, or has returned it.
-    pub(super) fn is_unmoved(&self) -> bool {
+    pub(super) fn is_in_own_netns(&self) -> bool {
         let result = Netlink::open().and_then(|mut netlink| netlink.link(&self.config.name));
         matches!(result, Ok(Some(link)) if link.alias.as_ref() == Some(&self.config.alias))
     }
 
     /// Adopts the TAP of a previous process, in whichever namespace it is, or creates one.
     fn open_tap(&self, queues: usize) -> Result<Opened, DeviceError> {
-        if let Some((netns, link)) = self.find()? {
+        if let Some((netns, link)) = self.locate_device()? {
             let queues = netns.run(|| device::open(&link.name, queues))??;
-            return Ok(Opened { queues, adopted: true });
+            return Ok(Opened { queues, is_adopted: true });
         }
         let config = &self.config;
         // Fails if a foreign device has the name.
@@ -116,24 +116,24 @@ impl EngineDevice {
     /// already have moved that end of an adopted pair.
     fn open_veth(&self, queues: PortQueues<'_>, io: Io) -> Result<Device, PortError> {
         let (netns, private) = (Netns::current()?, queues.private_netns()?);
-        let identity = netns.identity()?;
-        let veth::Opened { near, adopted } =
-            match veth::find_near(queues.resources(), &self.config)? {
-                Some(near) => veth::Opened { near, adopted: true },
+        let netns_id = netns.identity()?;
+        let veth::Opened { near, is_adopted } =
+            match veth::find_heddle_end(queues.resources(), &self.config)? {
+                Some(near) => veth::Opened { near, is_adopted: true },
                 None => veth::open_pair(queues, &netns, &mut connect(&netns)?, &self.config)?,
             };
-        if adopted {
+        if is_adopted {
             self.in_container(queues.port_name(), &veth::restrict_features);
         } else if io == Io::AfXdp {
             veth::disable_vlan_insertion(&netns, &self.config)?;
         }
         let drive = queues.open_backend(private, &near, FrameMatch::All(io))?;
-        Ok(Device::Driven { link: near, netns: identity, drive, adopted })
+        Ok(Device::Driven { link: near, netns: netns_id, drive, adopted: is_adopted })
     }
 
     /// Looks for the device in the container's namespace, then in heddle's. It is absent if it was deleted with its container.
-    fn find(&self) -> Result<Option<(Netns, Link)>, DeviceError> {
-        for result in self.moved_to.iter().map(Netns::open).chain([Netns::current()]) {
+    fn locate_device(&self) -> Result<Option<(Netns, Link)>, DeviceError> {
+        for result in self.target_netns.iter().map(Netns::open).chain([Netns::current()]) {
             let netns = match result {
                 Err(error) if error.is_gone() => continue,
                 netns => netns?,

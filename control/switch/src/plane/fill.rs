@@ -13,7 +13,7 @@ const MIN_FILL_DEPTH: usize = 8;
 #[derive(Debug)]
 pub(super) struct Budget {
     frames: usize,
-    workers: usize,
+    worker_count: usize,
     totals: Arc<GrantTotals>,
 }
 
@@ -27,14 +27,14 @@ struct GrantTotals {
 /// The frames reserved for one device's queues. Dropping it returns them to the budget.
 #[derive(Debug)]
 pub struct Grant {
-    depth: u32,
+    fill_depth: u32,
     queues: usize,
     totals: Arc<GrantTotals>,
 }
 
 impl Budget {
     pub(super) fn new(frames: usize, workers: usize) -> Self {
-        Self { frames, workers: workers.max(1), totals: Arc::default() }
+        Self { frames, worker_count: workers.max(1), totals: Arc::default() }
     }
 
     /// Reserves the same number of frames for each queue of a new device; `None` if too few remain.
@@ -46,34 +46,34 @@ impl Budget {
     pub(super) fn grant(&self, queues: NonZeroU32) -> Option<Grant> {
         let queue_count = queues.get() as usize;
         let remaining_frames = self.frames.saturating_sub(self.totals.frames.load(Relaxed));
-        let existing_queues = self.totals.queues.load(Relaxed).div_ceil(self.workers);
+        let existing_queues = self.totals.queues.load(Relaxed).div_ceil(self.worker_count);
         let free_frames = remaining_frames.saturating_sub(self.frames / 4);
         let depth = (free_frames
-            / self.workers
-            / (2 * existing_queues + queue_count.div_ceil(self.workers) + 2))
+            / self.worker_count
+            / (2 * existing_queues + queue_count.div_ceil(self.worker_count) + 2))
             .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
         (depth * queue_count <= remaining_frames).then_some(())?;
         Some(self.record(queues.get(), u32::try_from(depth).ok()?))
     }
 
     /// Charges the budget for frames that existing queues already hold, `depth` for each queue.
-    pub(super) fn record(&self, queues: u32, depth: u32) -> Grant {
+    pub(super) fn record(&self, queues: u32, fill_depth: u32) -> Grant {
         let queues = queues as usize;
-        self.totals.frames.fetch_add(queues * depth as usize, Relaxed);
+        self.totals.frames.fetch_add(queues * fill_depth as usize, Relaxed);
         self.totals.queues.fetch_add(queues, Relaxed);
-        Grant { depth, queues, totals: Arc::clone(&self.totals) }
+        Grant { fill_depth, queues, totals: Arc::clone(&self.totals) }
     }
 }
 
 impl Grant {
     pub(super) fn depth(&self) -> u32 {
-        self.depth
+        self.fill_depth
     }
 }
 
 impl Drop for Grant {
     fn drop(&mut self) {
-        self.totals.frames.fetch_sub(self.queues * self.depth as usize, Relaxed);
+        self.totals.frames.fetch_sub(self.queues * self.fill_depth as usize, Relaxed);
         self.totals.queues.fetch_sub(self.queues, Relaxed);
     }
 }
@@ -136,7 +136,7 @@ mod tests {
                 } else {
                     grants.extend(grant(&budget, number));
                 }
-                let sum: usize = grants.iter().map(|grant| grant.queues * grant.depth as usize).sum();
+                let sum: usize = grants.iter().map(|grant| grant.queues * grant.fill_depth as usize).sum();
                 prop_assert_eq!(sum, budget.totals.frames.load(Relaxed));
                 prop_assert!(sum <= frames);
                 prop_assert!(grants.iter().all(|grant| (8..=1024).contains(&grant.depth())));

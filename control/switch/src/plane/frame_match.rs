@@ -58,13 +58,13 @@ pub(super) enum MissingAddress {
 }
 
 impl Tunnels {
-    pub(super) fn local(&self) -> SocketAddr {
+    pub(super) fn local_socket(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
 
     /// Returns an error if the local tunnel address is not usable. It tests by binding a socket, which also fails during duplicate address
     /// detection.
-    pub(super) fn missing(&self) -> Option<MissingAddress> {
+    pub(super) fn missing_address(&self) -> Option<MissingAddress> {
         if self.address.is_unspecified() {
             return Some(MissingAddress::Unconfigured);
         }
@@ -106,7 +106,7 @@ impl FrameMatch<'_> {
     }
 
     /// The XDP match rules for the device `name`; `None` redirects every frame.
-    pub(super) fn rules(&self, name: &str) -> Result<Option<Vec<Rule>>, IoBackendError> {
+    pub(super) fn xdp_rules(&self, name: &str) -> Result<Option<Vec<Rule>>, IoBackendError> {
         match *self {
             Self::All(_) => Ok(None),
             Self::Macs { macs: None, .. } => Err(IoBackendError::AnyMac(name.to_owned())),

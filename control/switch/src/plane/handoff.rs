@@ -105,10 +105,10 @@ impl PlaneHandoff {
     }
 
     /// Returns an empty port set that holds the inherited sockets of published ports.
-    pub(crate) fn ports(&mut self, files: &mut FdList) -> Ports {
+    pub(crate) fn take_ports(&mut self, files: &mut FdList) -> Ports {
         let take = |(reservation, file)| Some((reservation, files.take(file)?));
         let mut ports = Ports::default();
-        ports.reserved.inherited = self.reserved_sockets.drain(..).filter_map(take).collect();
+        ports.reservations.inherited = self.reserved_sockets.drain(..).filter_map(take).collect();
         ports
     }
 }
@@ -142,14 +142,14 @@ impl Plane {
         for worker in self.workers() {
             for handoff in worker.ask(|worker| worker.engine().bequests())?? {
                 let QueueHandoff { port, files: copies, parameters } = handoff;
-                let copies = copies.into_iter().map(|copy| files.add(copy)).collect();
-                queues.entry(port).or_default().push(Queue { files: copies, parameters });
+                let fd_indices = copies.into_iter().map(|copy| files.add(copy)).collect();
+                queues.entry(port).or_default().push(Queue { files: fd_indices, parameters });
             }
         }
         let open_ports = ports.iter().filter_map(|(id, port)| {
             Some((id.0, PortHandoff::of(port, queues.remove(id).unwrap_or_default())?))
         });
-        let sockets = ports.reserved.duplicate_sockets().collect::<io::Result<Vec<_>>>()?;
+        let sockets = ports.reservations.duplicate_sockets().collect::<io::Result<Vec<_>>>()?;
         Ok(PlaneHandoff {
             origin: self.conntrack.tables.origin,
             cores: cores.to_vec(),
@@ -177,7 +177,7 @@ impl PortHandoff {
         let (queue_key, spec) = (port.spec.queue_key()?, format!("{:?}", port.spec));
         let (queues, xdp_queues) =
             if port.is_raw() { (Vec::new(), queues) } else { (queues, Vec::new()) };
-        let refusals = port.backend().map(IoBackend::refusals).unwrap_or_default();
+        let refusals = port.backend().map(IoBackend::fallback_reasons).unwrap_or_default();
         let name = port.name().to_owned();
         Some(Self { name, queue_key, spec, backend, link, has_esp, queues, xdp_queues, refusals })
     }

@@ -54,7 +54,7 @@ impl HostDevice {
     }
 
     pub(super) fn link_events<'e>(&self, events: &'e PortLinkEvents) -> &'e LinkEvents {
-        if self.netns_path().is_some() { &events.other_netns } else { &events.host }
+        if self.netns_path().is_some() { &events.other_netns } else { &events.host_netns }
     }
 
     pub(super) fn mtu_mismatch(&self, device_mtu: u32) -> Option<MtuMismatch> {
@@ -101,13 +101,13 @@ impl DeviceKind for HostDevice {
             return Err(PortError::NoDevice { name, netns });
         };
         if let Self::Underlay { tunnels, .. } = self
-            && let Some(missing) = tunnels.missing()
+            && let Some(missing) = tunnels.missing_address()
         {
             return Err(missing.into());
         }
-        let identity = netns.identity()?;
+        let netns_id = netns.identity()?;
         let drive = queues.open_backend(&netns, &link, self.matched_frames())?;
-        Ok(Device::Driven { link, netns: identity, drive, adopted: false })
+        Ok(Device::Driven { link, netns: netns_id, drive, adopted: false })
     }
 
     fn netns(&self) -> Option<Identity> {

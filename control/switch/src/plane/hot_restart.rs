@@ -24,12 +24,12 @@ impl Plane {
     /// Pauses the workers and the host stack after draining their pending packets, and releases
     /// packet memory for another process.
     pub fn rest(&self) -> Result<(), WorkerError> {
-        let ledger = &self.resources.ledger;
+        let frame_tracker = &self.resources.ledger;
         self.workers.drain()?;
         // Drain the workers again after this, since the host stack may still reply to the last packets that it received.
-        self.host.rest(ledger);
+        self.host.rest(frame_tracker);
         self.workers.drain()?;
-        self.workers().iter().try_for_each(|worker| worker.leave(ledger))
+        self.workers().iter().try_for_each(|worker| worker.leave(frame_tracker))
     }
 
     /// Runs `work` with real-time priority for this thread, the workers and the host stack. Use it
@@ -37,17 +37,17 @@ impl Plane {
     // At normal priority, workers paused for up to 8 ms, and the host stack waited up to 110 ms for
     // a core behind them.
     pub fn urgently<R>(&self, work: impl FnOnce() -> R) -> Result<R, WorkerError> {
-        let previous = Scheduling::FIRST.begin();
+        let old_policy = Scheduling::FIRST.begin();
         // Raise the host stack's priority first: workers at real-time priority may never yield their cores to it.
-        let previous_host = self.host.schedule(Scheduling::URGENT);
-        let result = self.workers.schedule(repeat(Scheduling::URGENT)).and_then(|policies| {
+        let old_host_policy = self.host.schedule(Scheduling::URGENT);
+        let result = self.workers.set_scheduling(repeat(Scheduling::URGENT)).and_then(|policies| {
             let result = work();
-            self.workers.schedule(policies).map(|_| result)
+            self.workers.set_scheduling(policies).map(|_| result)
         });
-        if let Some(policy) = previous_host {
+        if let Some(policy) = old_host_policy {
             self.host.schedule_again(policy);
         }
-        previous.begin();
+        old_policy.begin();
         result
     }
 
@@ -59,11 +59,11 @@ impl Plane {
         if self.is_heir() {
             self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
         }
-        let ledger = &self.resources.ledger;
-        let kernel_frames = Arc::new(ledger.lent_by_all());
+        let frame_tracker = &self.resources.ledger;
+        let kernel_frames = Arc::new(frame_tracker.lent_by_all());
         self.workers()
             .iter()
-            .try_for_each(|worker| worker.resume(ledger, &kernel_frames, reclaim))?;
+            .try_for_each(|worker| worker.resume(frame_tracker, &kernel_frames, reclaim))?;
         self.host.resume(reclaim);
         Ok(())
     }

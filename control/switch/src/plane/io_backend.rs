@@ -32,7 +32,7 @@ pub(super) use inherit::take_over;
 pub(super) use predict::predict;
 pub(super) use state::BackendReason;
 pub use state::IoBackend;
-pub(super) use xdp_backend::{open_xdp, receivers};
+pub(super) use xdp_backend::{open_xdp, receiving_stack};
 
 use super::Plane;
 use super::frame_match::{FrameMatch, Tunnels};
@@ -117,12 +117,12 @@ pub(super) fn reopen_sockets(
     request: &OpenRequest<'_>,
     xdp_unreachable_peer: Option<&IoBackendError>,
 ) -> Result<OpenedBackend, IoBackendError> {
-    let why = match xdp_unreachable_peer {
+    let reason = match xdp_unreachable_peer {
         Some(error) => BackendReason::NoXdp(error.to_string()),
         // Assume no zero-copy support: with it, AF_XDP would have been chosen even without published ports.
         None => choose(&request.frame_match, request.link, || Ok(false))?.1,
     };
-    open_sockets(request, why)
+    open_sockets(request, reason)
 }
 
 /// The kinds of I/O backend.
@@ -140,7 +140,7 @@ fn choose(
     link: &Link,
     has_zero_copy: impl FnOnce() -> Result<bool, IoBackendError>,
 ) -> Result<(BackendKind, BackendReason), IoBackendError> {
-    let why = match (frame_match, link.kind.as_deref()) {
+    let reason = match (frame_match, link.kind.as_deref()) {
         _ if frame_match.requires_xdp() || frame_match.excludes_xdp() => BackendReason::Configured,
         (_, Some("veth")) => BackendReason::Veth,
         (_, Some(_)) => BackendReason::Virtual,
@@ -149,8 +149,8 @@ fn choose(
         (_, None) if !has_zero_copy()? => BackendReason::CopyMode,
         (_, None) => BackendReason::Hardware,
     };
-    let uses_xdp = frame_match.requires_xdp() || why == BackendReason::Hardware;
-    Ok((if uses_xdp { BackendKind::Xdp } else { BackendKind::Sockets }, why))
+    let uses_xdp = frame_match.requires_xdp() || reason == BackendReason::Hardware;
+    Ok((if uses_xdp { BackendKind::Xdp } else { BackendKind::Sockets }, reason))
 }
 
 /// Opens packet or UDP sockets for a port. UDP sockets are not bound to the device, since the kernel routes their packets. ESP sockets that
@@ -185,10 +185,10 @@ fn vxlan_queues(
     request: &OpenRequest<'_>,
     tunnels: &Tunnels,
 ) -> Result<Vec<Box<dyn Port>>, IoBackendError> {
-    let misses = vxlan::open(request.resources, tunnels.local(), request.workers.len());
+    let miss_queues = vxlan::open(request.resources, tunnels.local_socket(), request.workers.len());
     let options = udp::socket::Options::on(tunnels.address, tunnels.port);
     let open = |queue| Ok(udp::port(request.port, udp::socket::with_senders(&options, queue)?));
-    misses.into_iter().flatten().map(open).collect()
+    miss_queues.into_iter().flatten().map(open).collect()
 }
 
 pub(super) fn udp_queues(

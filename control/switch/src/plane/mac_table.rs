@@ -23,13 +23,13 @@ pub(crate) struct MacTable {
     sweeper: Sweeper,
     ports_to_flush: RefCell<BTreeSet<PortId>>,
     /// Whether the last ageing pass found the table empty. If so, all entries are newer, and none belongs to a removed port.
-    is_empty: bool,
+    was_empty: bool,
 }
 
 impl MacTable {
     pub(super) fn new(table: Arc<fdb::Table>) -> Self {
         let sweeper = Sweeper::new(Arc::clone(&table));
-        Self { table, sweeper, ports_to_flush: RefCell::default(), is_empty: false }
+        Self { table, sweeper, ports_to_flush: RefCell::default(), was_empty: false }
     }
 
     /// Makes the next sweep remove the addresses learned on a port.
@@ -48,20 +48,20 @@ impl MacTable {
         is_taking_over: bool,
     ) -> Result<(), PlaneError> {
         let ports_to_flush = self.ports_to_flush.take();
-        if self.is_empty
+        if self.was_empty
             && ports_to_flush.is_empty()
             && self.table.len_below(tables.current().ports.iter().count()) == 0
         {
             return Ok(());
         }
-        let entries = self.table.len();
-        self.is_empty = entries == 0;
-        if entries >= HUGE_FDB_ENTRIES {
+        let entry_count = self.table.len();
+        self.was_empty = entry_count == 0;
+        if entry_count >= HUGE_FDB_ENTRIES {
             // Convert only a few pages to huge pages per call, to keep the call short.
             self.table.collapse(4);
         }
         // Skip the sweep during a hot restart: the old process's workers also read the table, and this one cannot wait for them.
-        if entries == 0 || is_taking_over {
+        if entry_count == 0 || is_taking_over {
             return Ok(());
         }
         let snapshot = tables.current();
@@ -79,9 +79,9 @@ impl MacTable {
 }
 
 pub(super) fn allocate(bytes: usize, seed: [u64; 2]) -> Result<Arc<fdb::Table>, PlaneError> {
-    let lines = (bytes / 64).max(64);
-    let lines = SharedLines::create("heddle-fdb", fdb::LAYOUT, lines)?;
-    let counts = fdb::count_lines_for(MAX_PORTS);
-    let counts = SharedLines::create("heddle-fdb-counts", fdb::COUNTS, counts)?;
+    let line_count = (bytes / 64).max(64);
+    let lines = SharedLines::create("heddle-fdb", fdb::LAYOUT, line_count)?;
+    let count_lines = fdb::count_lines_for(MAX_PORTS);
+    let counts = SharedLines::create("heddle-fdb-counts", fdb::COUNTS, count_lines)?;
     Ok(Arc::new(fdb::Table::with_counts(lines, counts, seed)?))
 }

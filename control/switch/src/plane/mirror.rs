@@ -13,8 +13,8 @@ use super::{Plane, Ports};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MirrorTarget {
-    to: Egress,
-    mirror: config::Mirror,
+    egress: Egress,
+    spec: config::Mirror,
 }
 
 impl Ports {
@@ -36,11 +36,11 @@ impl Ports {
 
 /// The port to which an endpoint's packets are mirrored. A port that is itself mirrored is refused, since copies could loop.
 fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget> {
-    let mirror = endpoint.spec.mirror.clone()?;
-    let destination = model.endpoints.get(&mirror.port)?;
-    let to = Egress { port: destination.id, segment: destination.segment };
-    let is_usable = destination.spec.mirror.is_none() && to.segment != SegmentId::NONE;
-    is_usable.then_some(MirrorTarget { to, mirror })
+    let spec = endpoint.spec.mirror.clone()?;
+    let destination = model.endpoints.get(&spec.port)?;
+    let egress = Egress { port: destination.id, segment: destination.segment };
+    let is_usable = destination.spec.mirror.is_none() && egress.segment != SegmentId::NONE;
+    is_usable.then_some(MirrorTarget { egress, spec })
 }
 
 /// Sets or clears the port's mirror on every worker.
@@ -54,9 +54,9 @@ pub(super) fn install(plane: &Plane, port: &Port) -> Result<(), WorkerError> {
 
 impl MirrorTarget {
     fn mirror(&self) -> engine::Mirror {
-        let (filter, snaplen) = (self.mirror.filter, self.mirror.snaplen);
+        let (filter, snaplen) = (self.spec.filter, self.spec.snaplen);
         engine::Mirror {
-            to: self.to,
+            to: self.egress,
             snaplen: snaplen.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX),
             pick: Box::new(move |packet| filter.pick(packet.data())),
         }

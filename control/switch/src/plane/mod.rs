@@ -120,7 +120,7 @@ pub struct Plane {
     /// The flow offload state; `None` until the tc programs are loaded.
     offload: Option<FlowOffload>,
     has_big_tcp: bool,
-    started: Instant,
+    started_at: Instant,
     /// The state from the old process of a hot restart, until that process exits.
     inherited: Option<InheritedState>,
 }
@@ -172,17 +172,17 @@ impl Plane {
 
     /// The MAC learning counters, by worker.
     pub fn learning(&self) -> &[Arc<Learning>] {
-        &self.workers.learning
+        &self.workers.learn_counters
     }
 
     /// The counters of new connections: one set per worker, and one for the task that maintains offloaded flows.
     pub fn balancing(&self) -> &[Arc<Balancing>] {
-        &self.workers.balancing
+        &self.workers.balance_counters
     }
 
     /// The logs of duplicate MAC addresses, by worker.
     pub fn duplicates(&self) -> impl Iterator<Item = &DuplicateLog> {
-        self.workers.duplicates.iter().map(|log| &**log)
+        self.workers.duplicate_logs.iter().map(|log| &**log)
     }
 
     /// The published forwarding tables.
@@ -197,7 +197,7 @@ impl Plane {
 
     /// The time since the workers started.
     pub fn uptime(&self) -> Duration {
-        self.started.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Publishes tables, and waits until every worker has switched to them. Afterwards nothing
@@ -207,11 +207,11 @@ impl Plane {
         let (connections, datapath) = self.split();
         let scope = Scope::between(&datapath.tables, &tables);
         connections.before_publish(&datapath, &tables, &scope)?;
-        let previous = datapath.tables;
+        let old_tables = datapath.tables;
         let generation = self.tables.publish(Arc::new(tables));
         workers::quiesce(&self.tables, generation)?;
         let (connections, datapath) = self.split();
-        connections.after_publish(&datapath, &previous, &scope);
+        connections.after_publish(&datapath, &old_tables, &scope);
         Ok(())
     }
 

@@ -59,7 +59,7 @@ impl FlowOffload {
         let owners = u16::try_from(workers.handles.len() + 1).unwrap_or(u16::MAX);
         let pools = Arena::create(Geometry { owners, small: 1, runs: 1 })?;
         let mut probers: Vec<_> = pools.into_iter().map(Prober::new).collect();
-        workers.balancing.push(Arc::clone(&state.balancing));
+        workers.balance_counters.push(Arc::clone(&state.balancing));
         let sweeper = Sweeper::new(Arc::clone(programs.table()), probers.remove(0), state);
         for (worker, prober) in workers.handles.iter().zip(probers) {
             let installer = Box::new(Installer::new(Arc::clone(programs.table()), prober));

@@ -9,7 +9,7 @@ use super::io_backend::IoBackendError;
 /// The offload features that heddle has disabled on a device.
 #[derive(Debug)]
 pub struct DisabledOffloads {
-    index: u32,
+    ifindex: u32,
     features: Vec<&'static str>,
 }
 
@@ -29,7 +29,7 @@ impl DisabledOffloads {
         link: &Link,
         adopted: bool,
     ) -> Result<Self, IoBackendError> {
-        let mut off = Self { index: link.index, features: Vec::new() };
+        let mut off = Self { ifindex: link.index, features: Vec::new() };
         off.disable(link, &TAG_STRIPPING)?;
         if !ethtool::active(&link.name, &TAG_STRIPPING)?.is_empty() {
             off.restore();
@@ -67,7 +67,7 @@ impl DisabledOffloads {
 
     /// Enables the features again, if the device still exists. Call it in the device's namespace.
     pub(super) fn restore(&self) {
-        let result = Netlink::open().and_then(|mut netlink| netlink.link_at(self.index));
+        let result = Netlink::open().and_then(|mut netlink| netlink.link_at(self.ifindex));
         let Some(link) = result.ok().flatten().filter(|_| !self.features.is_empty()) else {
             return;
         };

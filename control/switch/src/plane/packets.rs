@@ -53,12 +53,12 @@ impl PacketMemory {
                 format!("the old process has {geometry:?}, this one needs {required:?}").into()
             );
         }
-        let mut take = |file| files.take(file).ok_or(NOT_RECEIVED);
-        let pools = Arena::take_over(take(arena)?, geometry)?;
+        let mut take_fd = |file| files.take(file).ok_or(NOT_RECEIVED);
+        let pools = Arena::take_over(take_fd(arena)?, geometry)?;
         let arena = Arc::clone(pools.first().ok_or("the arena has no pools")?.arena());
-        let ledger = Arc::new(Ledger::take_over(arena, take(ledger)?)?);
+        let ledger = Arc::new(Ledger::take_over(arena, take_fd(ledger)?)?);
         let umem = umem.map(|(umem_socket, layout)| {
-            take(umem_socket)
+            take_fd(umem_socket)
                 .map(|umem_socket| Umem::take_over(umem_socket, Arc::clone(&ledger), layout.into()))
         });
         Ok(Self { pools, umem: umem.transpose()?, ledger })

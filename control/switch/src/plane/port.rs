@@ -183,7 +183,7 @@ impl Port {
         match (&self.device, &self.spec) {
             (Device::Tap { carrier, .. }, _) => tap_device::name(carrier.as_fd()),
             (Device::Driven { .. }, PortSpec::Engine(device)) => {
-                name().filter(|_| device.is_unmoved())
+                name().filter(|_| device.is_in_own_netns())
             }
             _ => name(),
         }

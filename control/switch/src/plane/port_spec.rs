@@ -22,7 +22,7 @@ use super::tap::TapDevice;
 use super::veth::VethDevice;
 
 /// The capacity of each ring of a memory port, in packets.
-const MEMORY_DEPTH: usize = 1024;
+const MEMORY_RING_LEN: usize = 1024;
 
 /// The desired device of a port. It dereferences to the [`DeviceKind`] of its variant.
 #[derive(Clone, PartialEq, Eq)]
@@ -123,8 +123,8 @@ impl fmt::Debug for PortSpec {
             Self::Veth(VethDevice { netns, config, io }) => {
                 f.debug_tuple("Veth").field(netns).field(config).field(io).finish()
             }
-            Self::Engine(EngineDevice { moved_to, config, veth_io }) => {
-                f.debug_tuple("Handover").field(moved_to).field(config).field(veth_io).finish()
+            Self::Engine(EngineDevice { target_netns, config, veth_io }) => {
+                f.debug_tuple("Handover").field(target_netns).field(config).field(veth_io).finish()
             }
             Self::Host(device) => device.fmt(f),
             Self::Memory => f.write_str("Memory"),
@@ -140,7 +140,7 @@ impl DeviceKind for MemoryDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let (id, workers) = (queues.port_id(), queues.worker_count());
         let owner = WorkerId(u8::try_from(id.index() % workers.max(1)).unwrap_or(0));
-        let (queue, far_end) = Memory::pair(id, MEMORY_DEPTH, Capabilities::default());
+        let (queue, far_end) = Memory::pair(id, MEMORY_RING_LEN, Capabilities::default());
         let mut placements: Vec<_> = (0..workers).map(|_| Placement::At(owner)).collect();
         placements[usize::from(owner.0)] = Placement::Here(Box::new(queue));
         queues.attach(placements)?;

@@ -22,8 +22,8 @@ use super::{Plane, carrier};
 pub struct Ports {
     pub(super) ports: BTreeMap<PortId, Port>,
     /// Leftover devices that belong to no port and whose removal has to be retried.
-    orphans: Vec<DeviceLocation>,
-    pub(crate) reserved: PortReservations,
+    orphan_devices: Vec<DeviceLocation>,
+    pub(crate) reservations: PortReservations,
     /// The published ports that AF_XDP redirects, if the underlay uses it. A change takes effect
     /// with the next update of the underlay.
     pub(crate) bypassed: BTreeSet<PublishedPort>,
@@ -52,7 +52,7 @@ impl Ports {
     ) -> Result<(), WorkerError> {
         let spec = endpoint_spec(instance, endpoint, network);
         let location = spec.location();
-        self.orphans.retain(|orphan| Some(orphan) != location.as_ref());
+        self.orphan_devices.retain(|orphan| Some(orphan) != location.as_ref());
         self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
     }
 
@@ -104,12 +104,12 @@ impl Ports {
     /// Lets the proxy accept clients on new published ports. The tables and DNAT rules must be in
     /// place.
     pub fn open(&mut self) {
-        self.reserved.open();
+        self.reservations.start_accepting();
     }
 
     /// The name of the local program that has bound a published port.
     pub fn program_at(&self, protocol: u8, port: u16) -> Option<&str> {
-        self.reserved.owner((protocol, port))
+        self.reservations.owning_program((protocol, port))
     }
 
     fn add(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
@@ -132,7 +132,7 @@ impl Ports {
 
     fn update(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
         let Some(port) = self.ports.get_mut(&owner.id()) else { return Ok(()) };
-        port.change(plane, owner, spec)
+        port.update_spec(plane, owner, spec)
     }
 
     /// Raises the carrier of these endpoints' devices.
@@ -163,7 +163,7 @@ impl Ports {
             (PortSpec::Engine(_), Some(IoBackend::Packet(_))) => plane.workers.sockets(port.id()),
             _ => Vec::new(),
         };
-        port.release(plane, "the port was removed")?;
+        port.release_queues(plane, "the port was removed")?;
         if let PortSpec::Engine(device) = &port.spec
             && let Err(error) = device.remove()
         {
@@ -184,19 +184,19 @@ impl Ports {
         if let Err(error) = super::device::remove_device(&location) {
             let (netns, name) = (location.netns.display(), &location.name);
             tracing::warn!(%netns, name, %error, "cannot remove the device");
-            self.orphans.push(location);
+            self.orphan_devices.push(location);
         }
     }
 
     /// Whether a device without a port is still to be removed.
     pub fn is_orphan(&self, location: &DeviceLocation) -> bool {
-        self.orphans.contains(location)
+        self.orphan_devices.contains(location)
     }
 
     /// Completes a hot restart after the old process has exited.
     pub fn settle_in(&mut self, plane: &mut Plane) -> Result<(), WorkerError> {
         let Some(inherited) = plane.finish_takeover()? else { return Ok(()) };
-        self.reserved.finish_takeover();
+        self.reservations.finish_takeover();
         self.ports.values_mut().try_for_each(|port| port.finish_takeover(plane, &inherited))
     }
 
@@ -228,10 +228,10 @@ impl Ports {
     /// Reconciles all ports with containers and devices that have appeared, disappeared or been
     /// replaced. Returns whether the host's namespace had link events.
     pub fn look_after(&mut self, plane: &Plane) -> Result<bool, WorkerError> {
-        self.orphans.retain(|location| super::device::remove_device(location).is_err());
+        self.orphan_devices.retain(|location| super::device::remove_device(location).is_err());
         let events = plane.resources.poll_links();
         self.ports.values_mut().try_for_each(|port| port.reconcile(plane, &events))?;
-        Ok(!events.host.is_empty())
+        Ok(!events.host_netns.is_empty())
     }
 }
 

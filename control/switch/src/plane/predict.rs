@@ -25,7 +25,7 @@ pub struct Prediction {
 /// namespace.
 pub fn predict(model: &Model) -> Vec<Prediction> {
     let underlay =
-        model.underlay.iter().map(|underlay| ("underlay", with_published(underlay, model)));
+        model.underlay.iter().map(|underlay| ("underlay", spec_with_ports(underlay, model)));
     let parents = model.uplinks.values().map(|uplink| ("uplink", parent_spec(uplink, model)));
     let devices = model.endpoints.values().filter_map(|endpoint| {
         let spec = endpoint_spec("", endpoint, model.networks.get(&endpoint.spec.network)?);
@@ -50,13 +50,13 @@ pub fn predict(model: &Model) -> Vec<Prediction> {
 }
 
 /// The underlay's port spec with the published ports, on which its backend can depend.
-fn with_published(underlay: &Underlay, model: &Model) -> PortSpec {
+fn spec_with_ports(underlay: &Underlay, model: &Model) -> PortSpec {
     let mut spec = underlay_spec(underlay, model);
     if let PortSpec::Host(HostDevice::Underlay { tunnels, .. }) = &mut spec {
         let listeners = model.services.values().flat_map(|service| &service.ports);
-        let published = listeners
+        let published_ports = listeners
             .filter_map(|listener| Some((transport(listener.protocol), listener.published?.port?)));
-        tunnels.published.extend(published);
+        tunnels.published.extend(published_ports);
     }
     spec
 }

@@ -40,9 +40,9 @@ pub struct PortResources {
 #[derive(Debug)]
 pub(super) struct PortLinkEvents {
     /// Events in heddle's private namespace.
-    pub private: LinkEvents,
+    pub private_netns: LinkEvents,
     /// Events in the host's namespace.
-    pub host: LinkEvents,
+    pub host_netns: LinkEvents,
     /// Other namespaces are not monitored, so any link there may have changed.
     pub other_netns: LinkEvents,
 }
@@ -128,8 +128,8 @@ impl PortResources {
     /// The UMEM, which is registered on first use.
     pub(super) fn umem(&self) -> Result<&Umem, PortResourcesError> {
         get_or_try_init(&self.umem, || {
-            let ledger = Arc::clone(&self.ledger);
-            Ok(self.netns()?.run(|| Umem::register(ledger))??)
+            let frame_tracker = Arc::clone(&self.ledger);
+            Ok(self.netns()?.run(|| Umem::register(frame_tracker))??)
         })
     }
 
@@ -147,12 +147,12 @@ impl PortResources {
 
     /// The link events since the last call. The first call reports that any link may have changed.
     pub(super) fn poll_links(&self) -> PortLinkEvents {
-        let private = match self.netns.get() {
+        let private_netns = match self.netns.get() {
             Some(netns) => poll_monitor(&self.private_monitor, || Ok(netns.run(Monitor::open)??)),
             None => LinkEvents::Of(BTreeSet::new()),
         };
-        let host = poll_monitor(&self.host_monitor, || Ok(Monitor::open()?));
-        PortLinkEvents { private, host, other_netns: LinkEvents::OfAny }
+        let host_netns = poll_monitor(&self.host_monitor, || Ok(Monitor::open()?));
+        PortLinkEvents { private_netns, host_netns, other_netns: LinkEvents::OfAny }
     }
 
     /// Removes the pins and devices that previous runs left and that are no longer configured. Call

@@ -32,7 +32,7 @@ const MAX_CLIENTS: usize = 1024;
 const MAX_TOTAL_CLIENTS: usize = 4096;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The TCP keepalive idle time, which keeps conntrack entries of idle connections alive.
-const KEEPALIVE: Duration = Duration::from_secs(60);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Idle timeout of a UDP client (RFC 4787, 4.3).
 const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The buffer size for each direction of a connection, in bytes.
@@ -93,7 +93,7 @@ impl Proxy {
         }
         let (sender, targets) = watch::channel(targets);
         let backends =
-            Backends { protocol, targets, range: redirected.zip(self.original_ports.clone()) };
+            Backends { protocol, targets, port_range: redirected.zip(self.original_ports.clone()) };
         let (open_guard, closed_receiver) = blocking::channel();
         let client_permits = Arc::clone(&self.client_permits);
         // `IP_PKTINFO` must be enabled before the first datagram is queued.
@@ -115,7 +115,7 @@ impl Proxy {
 }
 
 impl ProxiedSocket {
-    pub(super) fn redirect(&self, targets: Vec<SocketAddr>) {
+    pub(super) fn set_targets(&self, targets: Vec<SocketAddr>) {
         self.targets.send_replace(targets);
     }
 }
@@ -161,7 +161,7 @@ async fn relay_tcp_client(mut client: TcpStream, backends: Backends) {
         for stream in [&client, &server] {
             stream.set_nodelay(true)?;
             set_socket_keepalive(stream, true)?;
-            set_tcp_keepidle(stream, KEEPALIVE)?;
+            set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
         }
         copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
     };
@@ -184,7 +184,7 @@ async fn relay_udp_clients(
             Some(_) = tasks.join_next() => clients.retain(|_, client| !client.is_closed()),
             result = udp_socket.async_io(Interest::READABLE, receive) => {
                 let Ok((datagram, client)) = result else { continue };
-                let (local, remote) = client.ends(bound_address);
+                let (local, remote) = client.socket_pair(bound_address);
                 let target = backends.of(local, remote).await[0];
                 let old_queue = clients.get(&(client, target)).filter(|client| !client.is_closed()).cloned();
                 let Some(queue) = old_queue.or_else(|| {
@@ -263,7 +263,7 @@ mod tests {
         let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let (to, address) = (backend.local_addr().unwrap(), listener.local_addr().unwrap());
-        let served = served(protocol::TCP, listener, to);
+        let proxy = served(protocol::TCP, listener, to);
         let payload: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
         let expected = payload.clone();
         // The backend replies only after it has read EOF.
@@ -276,14 +276,14 @@ mod tests {
         let mut client = net::TcpStream::connect(address).unwrap();
         client.write_all(&payload).unwrap();
         client.shutdown(Shutdown::Write).unwrap();
-        let mut echoed = Vec::new();
-        client.read_to_end(&mut echoed).unwrap();
+        let mut echoed_bytes = Vec::new();
+        client.read_to_end(&mut echoed_bytes).unwrap();
         echo.join().unwrap();
-        assert!(echoed == expected, "{} bytes", echoed.len());
+        assert!(echoed_bytes == expected, "{} bytes", echoed_bytes.len());
         // The backend has stopped listening.
         let mut reset_client = net::TcpStream::connect(address).unwrap();
         assert!(reset_client.read(&mut [0]).is_err(), "the client is reset");
-        drop(served);
+        drop(proxy);
         assert!(net::TcpStream::connect(address).is_err(), "the listener is closed");
     }
 

@@ -44,7 +44,7 @@ pub(crate) struct PortReservations {
     proxy: Option<Proxy>,
     /// Sockets of the old process in a hot restart, for reuse by matching reservations.
     pub(super) inherited: Vec<(Reservation, OwnedFd)>,
-    /// Whether sockets were bound at the end of a hot restart. The next call of `retry` reports that as a change.
+    /// Whether sockets were bound at the end of a hot restart. The next call of `retry_binds` reports that as a change.
     has_bound_after_takeover: bool,
 }
 
@@ -78,7 +78,7 @@ struct ReservedSocket {
     /// Whether the socket still has its initial drop-all BPF filter, and so accepts no clients.
     is_filtered: bool,
     socket: Arc<OwnedFd>,
-    served: ProxiedSocket,
+    proxied_socket: ProxiedSocket,
 }
 
 /// A local program's socket at a published port.
@@ -93,7 +93,7 @@ struct Conflict {
 
 impl PortReservations {
     /// Reserves these ports, and releases all others. New sockets accept nothing until
-    /// [`PortReservations::open`].
+    /// [`PortReservations::start_accepting`].
     pub(crate) fn set_forwards(&mut self, forwards: Vec<Forward>) {
         if forwards == self.forwards {
             return;
@@ -105,7 +105,7 @@ impl PortReservations {
             if let Some(config) =
                 self.missing.get(reservation).filter(|new| new.range == held.config.range)
             {
-                held.served.redirect(ordered_targets(*reservation, config));
+                held.proxied_socket.set_targets(ordered_targets(*reservation, config));
                 held.config = config.clone();
             }
         }
@@ -129,13 +129,13 @@ impl PortReservations {
         }
         let has_new_range = publications.iter().any(is_long_range);
         if has_new_range || !self.missing.is_empty() || !self.conflicts.is_empty() {
-            self.scan(&publications);
+            self.scan_conflicts(&publications);
         }
     }
 
     /// Starts accepting clients on the new sockets. Install the DNAT rules first, or the proxy would take their clients and backends would
     /// see the host's address instead of the client's.
-    pub(super) fn open(&mut self) {
+    pub(super) fn start_accepting(&mut self) {
         for held in self.held.values_mut().filter(|held| held.is_filtered) {
             held.is_filtered = false;
             if let Err(error) = sockopt::hear(&held.socket) {
@@ -145,11 +145,11 @@ impl PortReservations {
     }
 
     /// Tries the missing sockets again. Returns whether anything has changed.
-    pub(crate) fn retry(&mut self, now: Instant) -> bool {
+    pub(crate) fn retry_binds(&mut self, now: Instant) -> bool {
         let has_bound = self.bind_missing() | std::mem::take(&mut self.has_bound_after_takeover);
         let is_due = self.last_scan.is_none_or(|last_scan| now >= last_scan + SCAN_INTERVAL);
         let has_changed_conflicts =
-            (has_bound || is_due) && !self.conflicts.is_empty() && self.scan(&[]);
+            (has_bound || is_due) && !self.conflicts.is_empty() && self.scan_conflicts(&[]);
         has_bound || has_changed_conflicts
     }
 
@@ -160,7 +160,7 @@ impl PortReservations {
     }
 
     /// The name of the local program that has bound a published port.
-    pub(super) fn owner(&self, port: PublishedPort) -> Option<&str> {
+    pub(super) fn owning_program(&self, port: PublishedPort) -> Option<&str> {
         let is_owner = |Conflict { listener, is_loopback_only, .. }: &&Conflict| {
             (listener.protocol, listener.address.port()) == port && !is_loopback_only
         };
@@ -176,11 +176,11 @@ impl PortReservations {
 
     /// The long published port ranges whose clients nftables redirects to the proxy's socket at the first port.
     pub(crate) fn redirected(&self) -> Vec<Publication> {
-        let is_held = |publication: &&Publication| {
+        let is_bound = |publication: &&Publication| {
             self.held.contains_key(&Reservation::of(publication, *publication.ports.start()))
         };
         let long_ranges = self.publications().filter(|publication| is_long_range(publication));
-        long_ranges.filter(is_held).cloned().collect()
+        long_ranges.filter(is_bound).cloned().collect()
     }
 
     pub(super) fn duplicate_sockets(
@@ -214,7 +214,7 @@ impl PortReservations {
     /// Finds local programs at the `new` ports, and drops known conflicts that have ended. A
     /// program that binds later does not get a published port. Returns whether the conflicts have
     /// changed.
-    fn scan(&mut self, new: &[Publication]) -> bool {
+    fn scan_conflicts(&mut self, new: &[Publication]) -> bool {
         self.last_scan = Some(Instant::now());
         let own_sockets = self.held.values().map(|held| &*held.socket);
         let own_sockets = own_sockets.chain(self.inherited.iter().map(|(_, socket)| socket));
@@ -258,8 +258,8 @@ impl PortReservations {
         let (protocol, targets) = (reservation.protocol, ordered_targets(reservation, config));
         let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
         let (proxy, range) = (self.proxy.insert(proxy), config.range.clone());
-        let served = proxy.serve(protocol, Arc::clone(&socket), targets, range)?;
-        Ok(ReservedSocket { config: config.clone(), is_filtered, socket, served })
+        let proxied_socket = proxy.serve(protocol, Arc::clone(&socket), targets, range)?;
+        Ok(ReservedSocket { config: config.clone(), is_filtered, socket, proxied_socket })
     }
 }
 
@@ -347,9 +347,9 @@ mod tests {
             let (ports, targets) = (ports.clone(), vec![TARGET]);
             Forward::to_placeholders(Publication { protocol, ports, address, targets })
         };
-        let mut reserved = PortReservations::default();
-        reserved.set_forwards([protocol::TCP, protocol::UDP].map(forward).into());
-        reserved
+        let mut reservations = PortReservations::default();
+        reservations.set_forwards([protocol::TCP, protocol::UDP].map(forward).into());
+        reservations
     }
 
     fn is_exempt(reserved: &PortReservations, socket: SocketAddr) -> bool {
@@ -359,19 +359,19 @@ mod tests {
     #[test]
     fn local_program_keeps_a_port_that_it_bound_first() {
         for address in [Some(PUBLISHED_ADDRESS), None] {
-            let program =
+            let foreign_socket =
                 TcpListener::bind((address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0)).unwrap();
-            let socket = program.local_addr().unwrap();
-            let mut reserved = reserve(socket.port()..=socket.port(), address);
-            assert!(is_exempt(&reserved, socket));
-            let owner = reserved.owner((protocol::TCP, socket.port())).unwrap();
+            let socket = foreign_socket.local_addr().unwrap();
+            let mut reservations = reserve(socket.port()..=socket.port(), address);
+            assert!(is_exempt(&reservations, socket));
+            let owner = reservations.owning_program((protocol::TCP, socket.port())).unwrap();
             assert!(owner.contains(&std::process::id().to_string()), "{owner}");
-            assert!(!reserved.retry(Instant::now()));
-            drop(program);
-            assert!(reserved.retry(Instant::now()));
-            assert!(!is_exempt(&reserved, socket));
+            assert!(!reservations.retry_binds(Instant::now()));
+            drop(foreign_socket);
+            assert!(reservations.retry_binds(Instant::now()));
+            assert!(!is_exempt(&reservations, socket));
             assert!(TcpListener::bind(socket).is_err(), "heddle has reserved the port");
-            reserved.set_forwards(Vec::new());
+            reservations.set_forwards(Vec::new());
             TcpListener::bind(socket).unwrap();
         }
     }
@@ -381,34 +381,34 @@ mod tests {
         // Without a backend, the proxy could reset the client before `connect` returns.
         let backend = TcpListener::bind((TARGET, 0)).unwrap();
         let socket = SocketAddr::new(PUBLISHED_ADDRESS, backend.local_addr().unwrap().port());
-        let mut reserved = reserve(socket.port()..=socket.port(), Some(PUBLISHED_ADDRESS));
+        let mut reservations = reserve(socket.port()..=socket.port(), Some(PUBLISHED_ADDRESS));
         let error = TcpStream::connect_timeout(&socket, Duration::from_millis(100)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut, "the SYN is dropped, not refused");
-        reserved.open();
+        reservations.start_accepting();
         let _client = TcpStream::connect_timeout(&socket, Duration::from_secs(10)).unwrap();
         backend.accept().unwrap();
     }
 
     #[test]
     fn loopback_listener_is_exempt_from_dnat_without_blocking_the_published_port() {
-        let program = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
-        let socket = program.local_addr().unwrap();
-        let mut reserved = reserve(socket.port()..=socket.port(), None);
-        assert!(is_exempt(&reserved, socket));
-        assert_eq!(reserved.owner((protocol::TCP, socket.port())), None);
+        let foreign_socket = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
+        let socket = foreign_socket.local_addr().unwrap();
+        let mut reservations = reserve(socket.port()..=socket.port(), None);
+        assert!(is_exempt(&reservations, socket));
+        assert_eq!(reservations.owning_program((protocol::TCP, socket.port())), None);
         // A program that binds later is not exempt, although heddle could not bind the port.
         let late_listener = TcpListener::bind((TARGET, socket.port())).unwrap();
-        reserved.retry(Instant::now() + SCAN_INTERVAL);
-        assert!(!is_exempt(&reserved, late_listener.local_addr().unwrap()));
+        reservations.retry_binds(Instant::now() + SCAN_INTERVAL);
+        assert!(!is_exempt(&reservations, late_listener.local_addr().unwrap()));
     }
 
     #[test]
     fn long_port_range_uses_one_socket_per_protocol_and_exempts_local_listeners_from_dnat() {
-        let program = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
-        let socket = program.local_addr().unwrap();
-        let reserved = reserve(1024..=u16::MAX, Some(PUBLISHED_ADDRESS));
-        assert_eq!(reserved.duplicate_sockets().count(), 2);
-        assert!(reserved.redirected().iter().eq(reserved.publications()));
-        assert!(is_exempt(&reserved, socket));
+        let foreign_socket = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
+        let socket = foreign_socket.local_addr().unwrap();
+        let reservations = reserve(1024..=u16::MAX, Some(PUBLISHED_ADDRESS));
+        assert_eq!(reservations.duplicate_sockets().count(), 2);
+        assert!(reservations.redirected().iter().eq(reservations.publications()));
+        assert!(is_exempt(&reservations, socket));
     }
 }

@@ -15,7 +15,7 @@ pub(crate) type SavedCounters = BTreeMap<u16, BTreeMap<String, u64>>;
 pub(crate) fn save(plane: &Plane, ports: &Ports) -> SavedCounters {
     let ports = ports.iter().map(|(id, port)| (id, &port.counters));
     let all_ports = ports.chain(plane.gateways.iter()).chain(plane.tunnels.iter());
-    all_ports.map(|(port, by_worker)| (port.0, sums(by_worker))).collect()
+    all_ports.map(|(port, by_worker)| (port.0, sum_by_name(by_worker))).collect()
 }
 
 /// Adds saved values to the ports' counters, as if an additional worker had counted them.
@@ -25,12 +25,12 @@ pub(crate) fn restore(plane: &mut Plane, ports: &mut Ports, saved: &SavedCounter
         let tunnel = plane.tunnels.get_mut(&port);
         let device = ports.ports.get_mut(&port).map(|port| &mut port.counters);
         if let Some(by_worker) = device.or(plane.gateways.get_mut(&port)).or(tunnel) {
-            by_worker.push(restored(counts));
+            by_worker.push(restore_counters(counts));
         }
     }
 }
 
-fn sums(by_worker: &[Arc<PortCounters>]) -> BTreeMap<String, u64> {
+fn sum_by_name(by_worker: &[Arc<PortCounters>]) -> BTreeMap<String, u64> {
     let mut sums = BTreeMap::new();
     for (name, counter) in by_worker.iter().flat_map(|counters| named_counters(counters)) {
         if counter.read() > 0 {
@@ -40,7 +40,7 @@ fn sums(by_worker: &[Arc<PortCounters>]) -> BTreeMap<String, u64> {
     sums
 }
 
-fn restored(counts: &BTreeMap<String, u64>) -> Arc<PortCounters> {
+fn restore_counters(counts: &BTreeMap<String, u64>) -> Arc<PortCounters> {
     let counters = Arc::<PortCounters>::default();
     for (name, counter) in named_counters(&counters) {
         counter.set(counts.get(name).copied().unwrap_or(0));
@@ -79,9 +79,9 @@ mod tests {
             counters.rx_packets.add(67);
             counters.drops.of(NO_MEMORY).add(1);
         }
-        let counts = sums(&workers);
+        let counts = sum_by_name(&workers);
         assert_eq!(counts.len(), 2, "{counts:?}");
-        let restored = restored(&counts);
-        assert_eq!((restored.rx_packets.read(), restored.drops.total()), (201, 3));
+        let new_counters = restore_counters(&counts);
+        assert_eq!((new_counters.rx_packets.read(), new_counters.drops.total()), (201, 3));
     }
 }

@@ -63,9 +63,9 @@ impl Plane {
         mut handoff: Option<(PlaneHandoff, &mut FdList)>,
     ) -> Result<Self, PlaneError> {
         let worker_count = settings.cores.len();
-        let owners = u16::try_from(worker_count + 1).unwrap_or(u16::MAX);
+        let pool_count = u16::try_from(worker_count + 1).unwrap_or(u16::MAX);
         let mut fdb = mac_table::allocate(settings.memory / FDB_DIVISOR, seed)?;
-        let geometry = geometry(settings.memory, owners);
+        let geometry = geometry(settings.memory, pool_count);
         let memory = handoff.as_mut().and_then(|(handoff, files)| handoff.packets(files, geometry));
         let PacketMemory { mut pools, ledger, umem } =
             memory.map_or_else(|| PacketMemory::create(geometry), Ok)?;
@@ -74,7 +74,7 @@ impl Plane {
         if handoff.is_none() {
             resources.offload().adopt();
         }
-        let host_pool = pools.pop().ok_or(ArenaError::Owners(owners))?;
+        let host_pool = pools.pop().ok_or(ArenaError::Owners(pool_count))?;
         let slots = pools.iter().map(|pool| WorkerSlot::new(pool.owner()));
         let slots: Vec<WorkerSlot> = slots.collect::<Result<_, _>>()?;
         let first_waker = slots.first().map(|slot| Arc::clone(slot.bell()));
@@ -84,28 +84,29 @@ impl Plane {
         let empty_tables = conntrack_tables(settings.memory, seed[0])?;
         let mut conntrack =
             ConntrackTables::new(empty_tables, &settings.netns, instance, monotonic());
-        let inherited = handoff
+        let inherited_state = handoff
             .map(|(handoff, files)| InheritedState::new(handoff, files, &mut fdb, &mut conntrack));
-        if inherited.is_none() {
+        if inherited_state.is_none() {
             conntrack.open_pinned();
         }
-        let started = Instant::now();
-        let origin =
-            started.checked_sub(monotonic().saturating_sub(conntrack.origin)).unwrap_or(started);
+        let started_at = Instant::now();
+        let origin = started_at
+            .checked_sub(monotonic().saturating_sub(conntrack.origin))
+            .unwrap_or(started_at);
         let tables = Publication::new(Arc::new(tables), worker_count);
         let mut workers = Workers::new(origin);
-        let parts = slots.into_iter().zip(pools).zip(rings).zip(&settings.cores);
-        for (((slot, pool), rings), &core) in parts {
+        let worker_parts = slots.into_iter().zip(pools).zip(rings).zip(&settings.cores);
+        for (((slot, pool), rings), &core) in worker_parts {
             let state = worker_state(&fdb, &conntrack);
             let policy = Policy { core, linger: settings.linger };
             workers.spawn(slot, state, &tables, pool, rings, policy)?;
         }
         let (dns, dns_channel) = DnsServer::start(wiring.bell()).map_err(PlaneError::Host)?;
-        let host =
+        let host_stack =
             Host::start(wiring, host_pool, from_host, first_waker, Some(dns_channel), origin);
         let plane = Self {
             workers,
-            host: host.map_err(PlaneError::Host)?,
+            host: host_stack.map_err(PlaneError::Host)?,
             dns,
             gateways: VirtualPorts::default(),
             tunnels: VirtualPorts::default(),
@@ -115,8 +116,8 @@ impl Plane {
             resources,
             offload: None,
             has_big_tcp: settings.big_tcp,
-            started,
-            inherited,
+            started_at,
+            inherited: inherited_state,
         };
         if plane.is_heir() {
             plane.rest()?;

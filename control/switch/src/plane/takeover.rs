@@ -71,13 +71,13 @@ impl InheritedPort {
             if files.len() != queues.worker_count() {
                 return Err(PortError::Held);
             }
-            return tap::Opened { queues: files, adopted: false }.attach(queues, netns);
+            return tap::Opened { queues: files, is_adopted: false }.attach(queues, netns);
         };
         let frame_match = spec.frame_match().ok_or(PortError::Held)?;
         let socket_netns = spec.socket_netns(queues.resources()).map_err(IoBackendError::from)?;
         let link = connect(&socket_netns)?.link_at(index).map_err(DeviceError::from)?;
         let link = link.ok_or(PortError::Held)?;
-        let request = queues.request(&socket_netns, &link, frame_match);
+        let request = queues.open_request(&socket_netns, &link, frame_match);
         let opened = io_backend::take_over(&request, self)?.ok_or(PortError::Held)?;
         queues.attach(opened.placements)?;
         Ok(Device::Driven { link, netns, drive: opened.backend, adopted: false })

@@ -15,7 +15,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{
-    DeviceConfig, DeviceError, change, configure, delete_links, find_previous, link,
+    DeviceConfig, DeviceError, configure, delete_links, find_link, find_previous, reconfigure,
 };
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
@@ -32,8 +32,8 @@ pub(super) struct TapDevice {
 impl DeviceKind for TapDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let netns = Netns::open(&self.netns)?;
-        let identity = netns.identity()?;
-        open(&netns, &self.config, queues.worker_count())?.attach(queues, identity)
+        let netns_id = netns.identity()?;
+        open(&netns, &self.config, queues.worker_count())?.attach(queues, netns_id)
     }
 
     fn netns(&self) -> Option<Identity> {
@@ -45,7 +45,7 @@ impl DeviceKind for TapDevice {
     }
 
     fn reconfigure(&self, _: &PortResources) -> Result<(), DeviceError> {
-        change(&Netns::open(&self.netns)?, &self.config)
+        reconfigure(&Netns::open(&self.netns)?, &self.config)
     }
 
     fn location(&self) -> Option<DeviceLocation> {
@@ -56,7 +56,7 @@ impl DeviceKind for TapDevice {
 pub(super) struct Opened {
     pub(super) queues: Vec<OwnedFd>,
     /// Whether a previous process created the device.
-    pub(super) adopted: bool,
+    pub(super) is_adopted: bool,
 }
 
 impl Opened {
@@ -66,11 +66,11 @@ impl Opened {
         queues: PortQueues<'_>,
         netns: Identity,
     ) -> Result<Device, PortError> {
-        let vanished = || DeviceError::Vanished(queues.port_name().to_owned());
-        let carrier = self.queues.first().ok_or_else(vanished)?.try_clone()?;
+        let vanished_error = || DeviceError::Vanished(queues.port_name().to_owned());
+        let carrier = self.queues.first().ok_or_else(vanished_error)?.try_clone()?;
         let placement = |queue| Placement::Here(Box::new(Tap::new(queues.port_id(), queue)));
         queues.attach(self.queues.into_iter().map(placement).collect())?;
-        Ok(Device::Tap { netns, carrier, adopted: self.adopted })
+        Ok(Device::Tap { netns, carrier, adopted: self.is_adopted })
     }
 }
 
@@ -81,14 +81,14 @@ const TEMP_NAME_PREFIX: &str = "hdl";
 /// no carrier yet. An error removes a new device.
 fn open(netns: &Netns, config: &DeviceConfig, queues: usize) -> Result<Opened, DeviceError> {
     if let Some(queues) = netns.run(|| adopt(netns, config, queues))?? {
-        return Ok(Opened { queues, adopted: true });
+        return Ok(Opened { queues, is_adopted: true });
     }
     let temp_name = format!("{TEMP_NAME_PREFIX}{:06x}", config.mac.to_u64() & 0xff_ffff);
     create(&temp_name, config, queues, |netlink, new_link| {
         netlink.move_to(new_link.index, netns)?;
         netns.run(|| {
             let mut netlink = Netlink::open()?;
-            let moved_link = link(&mut netlink, &temp_name)?;
+            let moved_link = find_link(&mut netlink, &temp_name)?;
             netlink.rename(moved_link.index, &config.name)?;
             configure(&mut netlink, &moved_link, config)
         })?
@@ -125,10 +125,10 @@ pub(super) fn create(
     set_up: impl FnOnce(&mut Netlink, &Link) -> Result<(), DeviceError>,
 ) -> Result<Opened, DeviceError> {
     let (queues, mut netlink) = (device::open(name, queues)?, Netlink::open()?);
-    let new_link = link(&mut netlink, name)?;
+    let new_link = find_link(&mut netlink, name)?;
     netlink.set_alias(new_link.index, &config.alias)?;
     set_up(&mut netlink, &new_link)?;
     let result = queues.first().map_or(Ok(()), |queue| device::set_persistent(queue.as_fd()));
     result.map_err(|_| DeviceError::Vanished(config.name.clone()))?;
-    Ok(Opened { queues, adopted: false })
+    Ok(Opened { queues, is_adopted: false })
 }

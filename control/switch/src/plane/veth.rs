@@ -18,7 +18,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{
-    self, DeviceConfig, DeviceError, configure_link, connect, find_previous, link,
+    self, DeviceConfig, DeviceError, configure_link, connect, find_link, find_previous,
 };
 use super::frame_match::FrameMatch;
 use super::io_backend::{IoBackend, IoBackendError};
@@ -41,21 +41,21 @@ impl DeviceKind for VethDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let netns = Netns::open(&self.netns)?;
         let (identity, private) = (netns.identity()?, queues.private_netns()?);
-        let mut container = connect(&netns)?;
-        let Opened { near, adopted } = open_pair(queues, &netns, &mut container, &self.config)?;
+        let mut netlink = connect(&netns)?;
+        let Opened { near, is_adopted } = open_pair(queues, &netns, &mut netlink, &self.config)?;
         if self.io == Io::AfXdp {
             disable_vlan_insertion(&netns, &self.config)?;
         }
         let drive = queues.open_backend(private, &near, FrameMatch::All(self.io))?;
         let result = private_netlink(queues.resources())
-            .and_then(|mut private| set_up(&mut container, &mut private, &self.config, &near));
+            .and_then(|mut private| set_up(&mut netlink, &mut private, &self.config, &near));
         if let Err(error) = result {
-            return queues.abandon(private, drive).and(Err(error.into()));
+            return queues.abort_open(private, drive).and(Err(error.into()));
         }
-        if !adopted && matches!(drive, IoBackend::Packet(_)) {
+        if !is_adopted && matches!(drive, IoBackend::Packet(_)) {
             offload::prepare_veth(queues.resources(), &near);
         }
-        Ok(Device::Driven { link: near, netns: identity, drive, adopted })
+        Ok(Device::Driven { link: near, netns: identity, drive, adopted: is_adopted })
     }
 
     fn netns(&self) -> Option<Identity> {
@@ -69,7 +69,7 @@ impl DeviceKind for VethDevice {
 
     fn reconfigure(&self, resources: &PortResources) -> Result<(), DeviceError> {
         set_near_mtu(resources, &self.config)?;
-        device::change(&Netns::open(&self.netns)?, &self.config)
+        device::reconfigure(&Netns::open(&self.netns)?, &self.config)
     }
 
     fn frame_match(&self) -> Option<FrameMatch<'_>> {
@@ -86,7 +86,7 @@ pub(super) struct Opened {
     /// The veth's end in heddle's private namespace.
     pub(super) near: Link,
     /// Whether a previous process created the pair.
-    pub(super) adopted: bool,
+    pub(super) is_adopted: bool,
 }
 
 const LINK_KIND: &str = "veth";
@@ -127,7 +127,7 @@ fn open(
     config: &DeviceConfig,
     queues: u32,
 ) -> Result<Opened, DeviceError> {
-    let name = near_name(config);
+    let name = heddle_end_name(config);
     if let Some(unfinished) = private.link(&name)?.filter(|near| near.alias.is_none()) {
         private.delete(unfinished.index)?;
     }
@@ -138,26 +138,26 @@ fn open(
         // Deleting one end deletes both.
         private.delete(stale.index)?;
     }
-    let adopted = old_near.is_some();
-    if !adopted {
+    let is_adopted = old_near.is_some();
+    if !is_adopted {
         private.add_veth(&name, &config.name, queues, Some(netns))?;
     }
-    let near = link(private, &name)?;
+    let heddle_end = find_link(private, &name)?;
     let mut finish = || -> Result<(), DeviceError> {
-        private.set_mtu(near.index, near_mtu(config.mtu))?;
-        let far = link(container, &config.name)?;
-        container.set_alias(far.index, &config.alias)?;
-        configure_link(container, &far, config)?;
+        private.set_mtu(heddle_end.index, heddle_end_mtu(config.mtu))?;
+        let container_end = find_link(container, &config.name)?;
+        container.set_alias(container_end.index, &config.alias)?;
+        configure_link(container, &container_end, config)?;
         restrict_features(netns, &config.name)?;
-        private.set_up(near.index)?;
-        Ok(private.set_alias(near.index, &config.alias)?)
+        private.set_up(heddle_end.index)?;
+        Ok(private.set_alias(heddle_end.index, &config.alias)?)
     };
     let result = finish();
-    if result.is_err() && !adopted {
+    if result.is_err() && !is_adopted {
         // Report the first error, not that of the cleanup.
-        let _ = private.delete(near.index);
+        let _ = private.delete(heddle_end.index);
     }
-    result.map(|()| Opened { near, adopted })
+    result.map(|()| Opened { near: heddle_end, is_adopted })
 }
 
 /// Calls [`open`] with one queue per worker, and enables BIG TCP on a new pair if configured.
@@ -168,21 +168,21 @@ pub(super) fn open_pair(
     config: &DeviceConfig,
 ) -> Result<Opened, PortError> {
     let queue_count = u32::try_from(queues.worker_count()).unwrap_or(1);
-    let mut private = private_netlink(queues.resources())?;
-    let opened = open(netns, container, &mut private, config, queue_count)?;
-    if queues.has_big_tcp() && !opened.adopted {
+    let mut private_socket = private_netlink(queues.resources())?;
+    let pair = open(netns, container, &mut private_socket, config, queue_count)?;
+    if queues.has_big_tcp() && !pair.is_adopted {
         enable_big_tcp(container, config);
     }
-    Ok(opened)
+    Ok(pair)
 }
 
 /// Finds heddle's end of a veth that a previous process created, whichever namespace the container's end is in.
-pub(super) fn find_near(
+pub(super) fn find_heddle_end(
     resources: &PortResources,
     config: &DeviceConfig,
 ) -> Result<Option<Link>, DeviceError> {
-    let near = private_netlink(resources)?.link(&near_name(config))?;
-    Ok(near.filter(|near| near.alias.as_ref() == Some(&config.alias)))
+    let heddle_end = private_netlink(resources)?.link(&heddle_end_name(config))?;
+    Ok(heddle_end.filter(|near| near.alias.as_ref() == Some(&config.alias)))
 }
 
 pub(super) fn set_near_mtu(
@@ -190,8 +190,8 @@ pub(super) fn set_near_mtu(
     config: &DeviceConfig,
 ) -> Result<(), DeviceError> {
     let mut netlink = private_netlink(resources)?;
-    let near = link(&mut netlink, &near_name(config))?;
-    Ok(netlink.set_mtu(near.index, near_mtu(config.mtu))?)
+    let heddle_end = find_link(&mut netlink, &heddle_end_name(config))?;
+    Ok(netlink.set_mtu(heddle_end.index, heddle_end_mtu(config.mtu))?)
 }
 
 fn private_netlink(resources: &PortResources) -> Result<RefMut<'_, Netlink>, DeviceError> {
@@ -207,11 +207,11 @@ fn set_up(
     config: &DeviceConfig,
     near: &Link,
 ) -> Result<(), DeviceError> {
-    let far = link(container, &config.name)?;
-    if !far.up {
+    let container_end = find_link(container, &config.name)?;
+    if !container_end.up {
         private.set_down(near.index)?;
     }
-    device::set_up(container, &far, config)
+    device::set_up(container, &container_end, config)
 }
 
 /// Makes the container's kernel write VLAN tags into the frame. An XDP program at heddle's end of
@@ -250,7 +250,7 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
 /// | nothing: the card has BIG TCP too | 1.45 | 1.45 | |
 fn enable_big_tcp(container: &mut Netlink, config: &DeviceConfig) {
     let result =
-        link(container, &config.name).and_then(|far| Ok(container.enable_big_tcp(far.index)?));
+        find_link(container, &config.name).and_then(|far| Ok(container.enable_big_tcp(far.index)?));
     if let Err(error) = result {
         tracing::warn!(%error, "`host.big_tcp` has no effect");
     }
@@ -258,12 +258,12 @@ fn enable_big_tcp(container: &mut Netlink, config: &DeviceConfig) {
 
 /// The MTU of heddle's end of a veth: the container's MTU plus one VLAN tag. Above a device's MTU, packet sockets allow
 /// for an 802.1Q tag but not for an 802.1ad tag (`packet_extra_vlan_len_allowed` in Linux's `net/packet/af_packet.c`).
-fn near_mtu(mtu: Mtu) -> u32 {
+fn heddle_end_mtu(mtu: Mtu) -> u32 {
     u32::from(mtu.bytes().saturating_add(VLAN_TAG_BYTES))
 }
 
 /// The name of heddle's end of a veth: a hash of the alias, which is too long for an interface name.
-fn near_name(config: &DeviceConfig) -> String {
+fn heddle_end_name(config: &DeviceConfig) -> String {
     format!("hdl{:012x}", fnv1a(config.alias.bytes()) >> 16)
 }
 
@@ -291,7 +291,7 @@ mod tests {
         }
     }
 
-    fn end(container: &Container, name: &str) -> Link {
+    fn link_in(container: &Container, name: &str) -> Link {
         container.netlink(|netlink| netlink.link(name)).unwrap().expect("the veth end exists")
     }
 
@@ -303,10 +303,10 @@ mod tests {
         let netlink = |container: &Container| connect(container.netns()).unwrap();
         let open =
             || open(netns, &mut netlink(&inside), &mut netlink(&private), &config, 3).unwrap();
-        let Opened { near, adopted } = open();
-        let ends = || (end(&private, &near.name), end(&inside, "eth0"));
+        let Opened { near, is_adopted } = open();
+        let ends = || (link_in(&private, &near.name), link_in(&inside, "eth0"));
         let (current_near, far) = ends();
-        assert!(!adopted && current_near.up && !current_near.carrier && !far.up);
+        assert!(!is_adopted && current_near.up && !current_near.carrier && !far.up);
         assert_eq!((current_near.mtu, far.mtu, far.mac), (1504, 1500, config.mac));
 
         let set_up =
@@ -315,15 +315,15 @@ mod tests {
         let (current_near, far) = ends();
         assert!(!current_near.up && far.up && !far.carrier);
         private.netlink(|netlink| netlink.set_up(near.index)).unwrap();
-        assert!(end(&inside, "eth0").carrier);
+        assert!(link_in(&inside, "eth0").carrier);
         for (source, external) in [("10.0.9.67", "192.0.2.1"), ("fd00:9::67", "2001:db8::1")] {
             let has_route = || UdpSocket::bind((source, 0)).unwrap().connect((external, 9)).is_ok();
             assert!(netns.run(has_route).unwrap());
         }
 
-        let reopened = open();
+        let reopened_pair = open();
         set_up();
-        assert!(reopened.adopted && reopened.near.index == near.index);
-        assert!(end(&inside, "eth0").carrier, "adoption keeps the carrier up");
+        assert!(reopened_pair.is_adopted && reopened_pair.near.index == near.index);
+        assert!(link_in(&inside, "eth0").carrier, "adoption keeps the carrier up");
     }
 }

@@ -34,11 +34,11 @@ pub(super) fn share_counters(
 impl Plane {
     /// Attaches the host stack to a network. Call it before the tables refer to its port.
     pub fn join(&mut self, network: &Network) -> Result<(), WorkerError> {
-        let by_worker = self.workers.new_counters();
-        for (worker, counters) in self.workers().iter().zip(&by_worker) {
+        let port_counters = self.workers.new_counters();
+        for (worker, counters) in self.workers().iter().zip(&port_counters) {
             worker.attach(network.host, Placement::Host, Arc::clone(counters))?;
         }
-        self.gateways.insert(network.host, by_worker);
+        self.gateways.insert(network.host, port_counters);
         self.host.join(network.host, GatewayConfig::of(network));
         Ok(())
     }
@@ -92,10 +92,10 @@ impl Plane {
 
     /// The drops at a network's gateway: by the host stack on receive, and by workers on transmit.
     pub fn gateway_drops(&self, network: &Network, reason: Reason) -> u64 {
-        let by_worker = self.gateways.get(&network.host).map_or(&[][..], Vec::as_slice);
-        let by_workers = sum(by_worker, |counters| counters.drops.of(reason).read());
-        let host = self.host_counters(network);
-        by_workers + host.map_or(0, |counters| counters.drops.of(reason).read())
+        let worker_counters = self.gateways.get(&network.host).map_or(&[][..], Vec::as_slice);
+        let worker_drops = sum(worker_counters, |counters| counters.drops.of(reason).read());
+        let host_counters = self.host_counters(network);
+        worker_drops + host_counters.map_or(0, |counters| counters.drops.of(reason).read())
     }
 
     /// Attaches a peer's tunnel port, which transmits through the underlay. Call it before the

@@ -28,18 +28,18 @@ const MAX_DRAIN_ROUNDS: usize = 67;
 
 pub(super) struct Workers {
     pub handles: Vec<Handle<Switch>>,
-    pub learning: Vec<Arc<Learning>>,
+    pub learn_counters: Vec<Arc<Learning>>,
     /// The load-balancing counters of each worker, and of the task that maintains offloaded flows.
-    pub balancing: Vec<Arc<Balancing>>,
-    pub duplicates: Vec<Arc<DuplicateLog>>,
+    pub balance_counters: Vec<Arc<Balancing>>,
+    pub duplicate_logs: Vec<Arc<DuplicateLog>>,
     /// The zero of the workers' clock, which may be inherited from a previous process.
     pub origin: Instant,
 }
 
 impl Workers {
     pub(super) fn new(origin: Instant) -> Self {
-        let (handles, learning, balancing, duplicates) = Default::default();
-        Self { handles, learning, balancing, duplicates, origin }
+        let (handles, learn_counters, balance_counters, duplicate_logs) = Default::default();
+        Self { handles, learn_counters, balance_counters, duplicate_logs, origin }
     }
 
     /// Starts one more worker thread, and confines it with seccomp.
@@ -52,9 +52,9 @@ impl Workers {
         rings: Rings,
         policy: Policy,
     ) -> Result<(), PlaneError> {
-        self.learning.push(Arc::clone(&state.learning));
-        self.duplicates.push(Arc::clone(&state.duplicates));
-        self.balancing.push(Arc::clone(&state.balancing));
+        self.learn_counters.push(Arc::clone(&state.learning));
+        self.duplicate_logs.push(Arc::clone(&state.duplicates));
+        self.balance_counters.push(Arc::clone(&state.balancing));
         let switch = Switch::new(state, tables.subscribe(pool.owner())?);
         let worker = pipelines::worker::start(slot, switch, pool, rings, policy, self.origin)?;
         worker.ask(|_| confine(SandboxProfile::Packets))?;
@@ -84,11 +84,11 @@ impl Workers {
     /// Pauses the workers and drains the rings between them, which takes one or two rounds.
     pub(super) fn drain(&self) -> Result<(), WorkerError> {
         for _ in 0..MAX_DRAIN_ROUNDS {
-            let mut busy = false;
+            let mut has_pending = false;
             for worker in &self.handles {
-                busy |= worker.rest()?;
+                has_pending |= worker.rest()?;
             }
-            if !busy {
+            if !has_pending {
                 break;
             }
         }
@@ -96,7 +96,7 @@ impl Workers {
     }
 
     /// Sets each worker's scheduling policy, and returns the previous ones.
-    pub(super) fn schedule(
+    pub(super) fn set_scheduling(
         &self,
         policies: impl IntoIterator<Item = Scheduling>,
     ) -> Result<Vec<Scheduling>, WorkerError> {

@@ -35,13 +35,13 @@ impl StaticSas {
         peer: PortId,
         first_iv: impl Fn(&StaticSa) -> u64,
     ) -> Self {
-        let with_direction =
+        let sas_of_direction =
             |direction| configured.iter().copied().filter(move |sa| sa.spec.direction == direction);
-        let inbound = with_direction(Direction::In);
+        let inbound = sas_of_direction(Direction::In);
         let inbound =
             inbound.filter_map(|sa| reuse_or_create(&self.inbound, sa, || inbound_sa(sa, peer)));
         let outbound =
-            self.build_outbound(&with_direction(Direction::Out).collect::<Vec<_>>(), first_iv);
+            self.build_outbound(&sas_of_direction(Direction::Out).collect::<Vec<_>>(), first_iv);
         let inbound = inbound.collect();
         let outbound_sas = outbound.iter().map(|(_, state)| Arc::clone(state));
         let sealing = (!outbound.is_empty()).then(|| Arc::new(OutboundSet::new(outbound_sas)));
@@ -83,8 +83,8 @@ impl StaticSas {
         };
         let inbound = self.inbound.iter().map(|(spec, end)| (spec, SaEnd::Inbound(end.clone())));
         let outbound = self.outbound.iter().map(|(spec, end)| (spec, SaEnd::Outbound(end.clone())));
-        let ends = inbound.enumerate().chain(outbound.enumerate());
-        ends.filter_map(move |(worker, (spec, end))| Some((sa(worker, spec)?, end)))
+        let indexed_sas = inbound.enumerate().chain(outbound.enumerate());
+        indexed_sas.filter_map(move |(worker, (spec, end))| Some((sa(worker, spec)?, end)))
     }
 
     /// Whether these SAs were built from exactly this configuration.
@@ -112,8 +112,8 @@ fn reuse_or_create<T>(
 }
 
 fn inbound_sa(sa: &StaticSa, peer: PortId) -> Option<Inbound> {
-    let state = Inbound::new(sa.spec.spi, sa.key()?, peer).with_window(sa.spec.window);
-    Some(if sa.spec.esn { state } else { state.short() })
+    let inbound = Inbound::new(sa.spec.spi, sa.key()?, peer).with_window(sa.spec.window);
+    Some(if sa.spec.esn { inbound } else { inbound.short() })
 }
 
 /// The first IV of a key installed at `now`, the time since the epoch, in nanoseconds. No worker
@@ -126,12 +126,12 @@ pub fn vector_at(now: Duration) -> u64 {
 }
 
 fn outbound_sa(sa: &StaticSa, first_iv: u64) -> Option<Outbound> {
-    let state = Outbound::new(sa.spec.spi, sa.key()?, first_iv);
-    let state = if sa.spec.esn { state } else { state.short() };
-    let state = if sa.spec.tunnel { state.in_tunnel() } else { state };
+    let outbound = Outbound::new(sa.spec.spi, sa.key()?, first_iv);
+    let outbound = if sa.spec.esn { outbound } else { outbound.short() };
+    let outbound = if sa.spec.tunnel { outbound.in_tunnel() } else { outbound };
     // Other ESP implementations expect the IKE port, 4500, as both source and destination port (RFC 3948, 2.1).
     let ports = UdpEncap { source_port: UDP_PORT, destination_port: UDP_PORT };
-    Some(if sa.in_udp { state.in_udp(ports) } else { state })
+    Some(if sa.in_udp { outbound.in_udp(ports) } else { outbound })
 }
 
 /// Adds UDP encapsulation to an SA if `in_udp` is set.
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn unchanged_outbound_sas_keep_their_worker() {
         let [a, b, c] = [257, 258, 259].map(|spi| StaticSa::for_test(Direction::Out, spi));
-        let follow = |previous: &StaticSas, configured: &[&StaticSa]| {
+        let reload = |previous: &StaticSas, configured: &[&StaticSa]| {
             let next = previous.follow(configured, PortId(1), |_| 0);
             assert!(next.are_of(configured) && next.sealing.is_some());
             next
@@ -162,12 +162,12 @@ mod tests {
         let spis = |sas: &StaticSas| {
             sas.outbound.iter().map(|(_, end)| end.spi.to_u32()).collect::<Vec<_>>()
         };
-        let old_sas = follow(&StaticSas::default(), &[&a, &b]);
+        let old_sas = reload(&StaticSas::default(), &[&a, &b]);
         assert_eq!(spis(&old_sas), [257, 258]);
-        let swapped = follow(&old_sas, &[&b, &a]);
-        assert_eq!(spis(&swapped), [257, 258]);
-        assert!(Arc::ptr_eq(&old_sas.outbound[0].1, &swapped.outbound[0].1));
-        assert_eq!(spis(&follow(&old_sas, &[&b, &c])), [259, 258]);
-        assert_eq!(spis(&follow(&old_sas, &[&c, &a, &b])), [257, 258, 259]);
+        let swapped_sas = reload(&old_sas, &[&b, &a]);
+        assert_eq!(spis(&swapped_sas), [257, 258]);
+        assert!(Arc::ptr_eq(&old_sas.outbound[0].1, &swapped_sas.outbound[0].1));
+        assert_eq!(spis(&reload(&old_sas, &[&b, &c])), [259, 258]);
+        assert_eq!(spis(&reload(&old_sas, &[&c, &a, &b])), [257, 258, 259]);
     }
 }

@@ -56,7 +56,7 @@ impl StaticSa {
         let Some(underlay) = &config.underlay else { return Ok(Vec::new()) };
         let mut sas: Vec<Self> = Vec::with_capacity(config.sas.len());
         for spec in &config.sas {
-            let secret = read(&spec.key_file, spec.cipher)?;
+            let secret = read_key_file(&spec.key_file, spec.cipher)?;
             if let Some(other) = sas.iter().find(|other| other.secret == secret) {
                 let paths = [other.spec.key_file.clone(), spec.key_file.clone()];
                 return Err(Error::Shared { paths });
@@ -97,27 +97,27 @@ impl fmt::Debug for StaticSa {
     }
 }
 
-fn read(path: &Path, cipher: Cipher) -> Result<Zeroizing<Vec<u8>>, Error> {
-    let unreadable = |source| Error::Unreadable { path: path.to_owned(), source };
-    let file = std::fs::File::open(path).map_err(unreadable)?;
-    let mode = file.metadata().map_err(unreadable)?.mode() & 0o777;
+fn read_key_file(path: &Path, cipher: Cipher) -> Result<Zeroizing<Vec<u8>>, Error> {
+    let read_error = |source| Error::Unreadable { path: path.to_owned(), source };
+    let file = std::fs::File::open(path).map_err(read_error)?;
+    let mode = file.metadata().map_err(read_error)?.mode() & 0o777;
     if mode & 0o077 != 0 {
         return Err(Error::Exposed { path: path.to_owned(), mode });
     }
     let length = cipher.key_length() + SALT_LEN;
     // Allocate the maximum size, so that no reallocation leaves a copy of the key behind.
     let mut text = Zeroizing::new(Vec::with_capacity(256));
-    file.take(255).read_to_end(&mut text).map_err(unreadable)?;
-    let malformed = || Error::Malformed { path: path.to_owned(), cipher, digits: 2 * length };
+    file.take(255).read_to_end(&mut text).map_err(read_error)?;
+    let format_error = || Error::Malformed { path: path.to_owned(), cipher, digits: 2 * length };
     let digits = text.trim_ascii();
     if digits.len() != 2 * length {
-        return Err(malformed());
+        return Err(format_error());
     }
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let octet = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(pair[1])?);
     let mut secret = Zeroizing::new(vec![0; length]);
     for (byte, pair) in secret.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = octet(pair).ok_or_else(malformed)?;
+        *byte = octet(pair).ok_or_else(format_error)?;
     }
     Ok(secret)
 }

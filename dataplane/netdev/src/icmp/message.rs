@@ -119,7 +119,7 @@ impl Message {
         match (header.icmp.kind, header.icmp.code) {
             (icmp::ECHO_REPLY, _) => to_reply(ip.source().into(), packet.len(), header, rest),
             (icmp::DESTINATION_UNREACHABLE, code) => {
-                let quote = quote_v4(rest).ok_or(Ignored::Quote)?;
+                let quote = parse_quote_v4(rest).ok_or(Ignored::Quote)?;
                 let mtu = u32::from(header.echo.sequence_number.get());
                 Ok(error_message(code == icmp::FRAGMENTATION_NEEDED, code, mtu, quote))
             }
@@ -134,9 +134,9 @@ impl Message {
         match header.icmp.kind {
             icmpv6::ECHO_REPLY => to_reply(from, ipv6::HEADER_LEN + body.len(), header, rest),
             kind @ (icmpv6::PACKET_TOO_BIG | icmpv6::DESTINATION_UNREACHABLE) => {
-                let quote = quote_v6(rest).ok_or(Ignored::Quote)?;
-                let high = u32::from(header.echo.identifier.get());
-                let mtu = high << 16 | u32::from(header.echo.sequence_number.get());
+                let quote = parse_quote_v6(rest).ok_or(Ignored::Quote)?;
+                let mtu_high = u32::from(header.echo.identifier.get());
+                let mtu = mtu_high << 16 | u32::from(header.echo.sequence_number.get());
                 Ok(error_message(kind == icmpv6::PACKET_TOO_BIG, header.icmp.code, mtu, quote))
             }
             _ => Err(Ignored::Kind),
@@ -155,7 +155,7 @@ fn error_message(too_big: bool, code: u8, mtu: u32, quote: Quote) -> Message {
 }
 
 /// A quoted IPv4 packet: its header, and at least 8 bytes more (RFC 792).
-fn quote_v4(bytes: &[u8]) -> Option<Quote> {
+fn parse_quote_v4(bytes: &[u8]) -> Option<Quote> {
     let (ip, _) = ipv4::Header::ref_from_prefix(bytes).ok()?;
     let body = bytes.get(ip.length()?..)?;
     // An error that quotes a fragment is ignored, since heddle sends no fragments.
@@ -165,7 +165,7 @@ fn quote_v4(bytes: &[u8]) -> Option<Quote> {
 }
 
 /// Parses the IPv6 packet that an ICMPv6 error quotes. Extension headers are not handled, since heddle sends none.
-fn quote_v6(bytes: &[u8]) -> Option<Quote> {
+fn parse_quote_v6(bytes: &[u8]) -> Option<Quote> {
     let (ip, body) = ipv6::Header::ref_from_prefix(bytes).ok()?;
     let quoted = ip.is_version_6().then(|| parse_transport(ip.next_header, body))??;
     let length = ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
@@ -180,8 +180,8 @@ fn parse_transport(protocol: u8, body: &[u8]) -> Option<Quoted> {
         return Some(Quoted::Datagram { source_port, destination_port });
     }
     let (header, _) = Header::ref_from_prefix(body).ok()?;
-    let kinds = [(protocol::ICMP, icmp::ECHO), (protocol::ICMPV6, icmpv6::ECHO_REQUEST)];
+    let echo_types = [(protocol::ICMP, icmp::ECHO), (protocol::ICMPV6, icmpv6::ECHO_REQUEST)];
     let (identifier, sequence) = (header.echo.identifier.get(), header.echo.sequence_number.get());
-    let is_probe = kinds.contains(&(protocol, header.icmp.kind)) && header.icmp.code == 0;
+    let is_probe = echo_types.contains(&(protocol, header.icmp.kind)) && header.icmp.code == 0;
     is_probe.then_some(Quoted::Probe { identifier, sequence })
 }

@@ -24,7 +24,7 @@ fn next_message(socket: &Socket) -> Result<Message, Ignored> {
 }
 
 /// Sockets on a namespace's loopback device, with an MTU of 1,500.
-fn sockets(namespace: &TempNetns) -> [Socket; 2] {
+fn loopback_sockets(namespace: &TempNetns) -> [Socket; 2] {
     namespace.with_netlink(|netlink| {
         netlink.set_mtu(1, 1500).unwrap();
         LOOPBACK.map(|address| Socket::open(address).unwrap())
@@ -34,7 +34,7 @@ fn sockets(namespace: &TempNetns) -> [Socket; 2] {
 #[test]
 fn probes_up_to_the_mtu_get_replies() {
     let namespace = TempNetns::new();
-    for socket in sockets(&namespace) {
+    for socket in loopback_sockets(&namespace) {
         let to = socket.address();
         for (sequence, size) in (0..).zip([MIN_SIZE, 67, 257, 1280, 1499, 1500]) {
             let token = u64::MAX - u64::from(size);
@@ -50,7 +50,7 @@ fn probes_up_to_the_mtu_get_replies() {
 #[test]
 fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
     let namespace = TempNetns::new();
-    for socket in sockets(&namespace) {
+    for socket in loopback_sockets(&namespace) {
         let probe = |size| Probe { size, identifier: 7, sequence: 1, token: 2 };
         let send = |size| socket.send(socket.address(), probe(size));
         assert_eq!(send(1501), Err(SendError::TooLong(1501)));
@@ -69,7 +69,7 @@ fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
 #[test]
 fn port_unreachable_quotes_the_datagram() {
     let namespace = TempNetns::new();
-    for socket in sockets(&namespace) {
+    for socket in loopback_sockets(&namespace) {
         let local = socket.address();
         let send = || {
             let sender = std::net::UdpSocket::bind((local, 0)).unwrap();

@@ -28,7 +28,7 @@ impl Netlink {
     pub fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, Error> {
         let context = Context { operation: "list the addresses of", device: "all devices" };
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        Ok(self.dump(context, &request)?.into_iter().filter_map(parse).collect())
+        Ok(self.dump(context, &request)?.into_iter().filter_map(parse_address).collect())
     }
 
     /// Adds an address to a device, unless it has it. An IPv6 address is usable at once: duplicate
@@ -60,7 +60,7 @@ impl Netlink {
     /// Adds a default route for a container that may have several devices. The metric grows with
     /// the device index, so the oldest device wins unless another route has a lower metric.
     pub fn offer_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
-        let mut route = route(default_prefix(gateway.is_ipv6()), Some(gateway), index);
+        let mut route = route_message(default_prefix(gateway.is_ipv6()), Some(gateway), index);
         // IPv6 routes without a metric get 1,024 (`IP6_RT_PRIO_USER`, `include/net/ip6_fib.h`).
         route.attributes.push(RouteAttribute::Priority(BASE_METRIC.saturating_add(index)));
         let request = RouteNetlinkMessage::NewRoute(route);
@@ -70,13 +70,13 @@ impl Netlink {
     /// Removes the device's default route that [`Netlink::add_default_route`] or
     /// [`Netlink::offer_default_route`] added, if it exists.
     pub fn remove_default_route(&mut self, v6: bool, index: u32) -> Result<(), Error> {
-        let mut route = route(default_prefix(v6), None, index);
+        let mut route = route_message(default_prefix(v6), None, index);
         // `NoWhere` matches any scope.
         (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
         let request = RouteNetlinkMessage::DelRoute(route);
         // These errors mean that the route does not exist, for example because IPv6 is disabled.
-        let absent = [Errno::SRCH, Errno::OPNOTSUPP, Errno::AFNOSUPPORT];
-        self.remove_if_present("remove the default route through", index, request, &absent)
+        let absent_errnos = [Errno::SRCH, Errno::OPNOTSUPP, Errno::AFNOSUPPORT];
+        self.remove_if_present("remove the default route through", index, request, &absent_errnos)
     }
 
     /// Adds a route through a device, via a next hop or on-link. It replaces a route to the same
@@ -91,7 +91,7 @@ impl Netlink {
         via: Option<IpAddr>,
         index: u32,
     ) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::NewRoute(route(destination, via, index));
+        let request = RouteNetlinkMessage::NewRoute(route_message(destination, via, index));
         self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }
@@ -104,7 +104,7 @@ pub(super) fn default_prefix(v6: bool) -> Prefix {
     (if v6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }, 0)
 }
 
-pub(super) fn route(destination: Prefix, via: Option<IpAddr>, index: u32) -> RouteMessage {
+pub(super) fn route_message(destination: Prefix, via: Option<IpAddr>, index: u32) -> RouteMessage {
     let mut route = RouteMessage::default();
     route.header = RouteHeader {
         address_family: family(destination.0),
@@ -137,7 +137,7 @@ fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage 
 
 /// Parses the device index and the local address. With IPv4 that is `IFA_LOCAL`, and `IFA_ADDRESS` is the peer of a point-to-point link;
 /// IPv6 gives only `IFA_ADDRESS` unless there is a peer.
-fn parse(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
+fn parse_address(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
     let mut local = None;
     for attribute in message.attributes {
@@ -161,7 +161,7 @@ mod tests {
         let [ipv4, ipv6] = ["192.0.2.7", "2001:db8::7"].map(parse_ip);
         near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 1, Some(&far.netns)).unwrap();
-            let index = nl.existing("a0").index;
+            let index = nl.expect_link("a0").index;
             nl.set_up(index).unwrap();
             for prefix in [(ipv4, 24), (ipv6, 64)] {
                 nl.add_address(index, prefix).unwrap();
@@ -186,8 +186,8 @@ mod tests {
                 ("2001:db8::7", "2001:db8::1", "2001:db8:1::1"),
             ] {
                 let [local, gateway, remote] = [local, gateway, remote].map(parse_ip);
-                let length = if local.is_ipv4() { 24 } else { 64 };
-                nl.add_address(index, (local, length)).unwrap();
+                let prefix_len = if local.is_ipv4() { 24 } else { 64 };
+                nl.add_address(index, (local, prefix_len)).unwrap();
                 let is_reachable =
                     || UdpSocket::bind((local, 0)).unwrap().connect((remote, 9)).is_ok();
                 assert!(!is_reachable());

@@ -76,11 +76,11 @@ impl Conntrack {
             encode_tuple(CTA_TUPLE_ORIG, protocol, original),
             // The kernel applies the SNAT to the reply tuple.
             encode_tuple(CTA_TUPLE_REPLY, protocol, [destination, source]),
-            source_nat(translated),
+            encode_snat(translated),
             number(CTA_STATUS, STATUS_ESTABLISHED),
             number(CTA_TIMEOUT, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
         ];
-        attributes.extend((protocol == TCP).then(established_tcp));
+        attributes.extend((protocol == TCP).then(tcp_protoinfo));
         let message = Message::new(CT_NEW, family(source.is_ipv4()), attributes.concat());
         self.0.change(context, message, NLM_F_CREATE | NLM_F_EXCL)
     }
@@ -128,14 +128,14 @@ fn encode_tuple(kind: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
 
 /// Encodes `CTA_NAT_SRC`, whose nested attribute types are 1 (minimum IPv4 address), 4 (minimum IPv6 address) and 3
 /// (ports). The maximums are omitted, so each range has a single value.
-fn source_nat(to: SocketAddr) -> Vec<u8> {
+fn encode_snat(to: SocketAddr) -> Vec<u8> {
     let address = attribute(if to.is_ipv4() { 1 } else { 4 }, &octets(to.ip()));
     nested(CTA_NAT_SRC, &[address, nested(3, &[attribute(1, &to.port().to_be_bytes())])])
 }
 
 /// Encodes `CTA_PROTOINFO_TCP`, whose nested attribute types are 1 (state), and 4 and 5 (flags and mask of each
 /// direction). Window checks are disabled, because the window scales are unknown.
-fn established_tcp() -> Vec<u8> {
+fn tcp_protoinfo() -> Vec<u8> {
     const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
     const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
     let flags = |kind| attribute(kind, &[IP_CT_TCP_FLAG_BE_LIBERAL; 2]);

@@ -9,8 +9,8 @@ use netlink_packet_route::route::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{Prefix, route};
-use super::route::address;
+use super::address::{Prefix, route_message};
+use super::route::to_ip_addr;
 use super::{Error, Netlink, ignore_errnos, paths};
 
 /// A unicast or local route of any table.
@@ -30,14 +30,14 @@ impl Netlink {
     /// The unicast and local routes of all tables.
     pub fn host_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
         let routes = self.dump_routes(AddressFamily::Unspec)?;
-        Ok(routes.filter_map(|route| Some(summarize(&route)?.0)).collect())
+        Ok(routes.filter_map(|route| Some(to_host_route(&route)?.0)).collect())
     }
 
     /// The unicast routes of the main table, each with its next hop if it has exactly one.
     pub fn main_routes(&mut self) -> Result<Vec<(HostRoute, Option<IpAddr>)>, Error> {
         let routes = self.dump_routes(AddressFamily::Unspec)?;
-        let main = routes.filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
-        Ok(main.filter_map(|route| summarize(&route)).collect())
+        let main_table = routes.filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
+        Ok(main_table.filter_map(|route| to_host_route(&route)).collect())
     }
 
     /// Adds a route via a next hop, on which this host's own packets have the address `source`.
@@ -50,7 +50,7 @@ impl Netlink {
         (via, index): (IpAddr, u32),
         source: IpAddr,
     ) -> Result<(), Error> {
-        let mut route = route(destination, Some(via), index);
+        let mut route = route_message(destination, Some(via), index);
         route.attributes.push(RouteAttribute::PrefSource(source.into()));
         let request = RouteNetlinkMessage::NewRoute(route);
         self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_EXCL)
@@ -82,7 +82,7 @@ impl Netlink {
 
     /// Removes a route that [`Netlink::add_route_from`] added, if it exists.
     pub fn remove_route(&mut self, destination: Prefix, index: u32) -> Result<(), Error> {
-        let mut route = route(destination, None, index);
+        let mut route = route_message(destination, None, index);
         // In a delete request, the scope `NoWhere` matches a route of any scope.
         route.header.scope = RouteScope::NoWhere;
         let request = RouteNetlinkMessage::DelRoute(route);
@@ -92,12 +92,12 @@ impl Netlink {
 
 fn subnet_routes(subnet: Prefix, index: u32) -> [RouteMessage; 2] {
     const RT_TABLE_DEFAULT: u8 = 253;
-    let [mut main, mut fallback] = [(); 2].map(|()| route(subnet, None, index));
+    let [mut main, mut fallback] = [(); 2].map(|()| route_message(subnet, None, index));
     (main.header.scope, fallback.header.table) = (RouteScope::Universe, RT_TABLE_DEFAULT);
     [main, fallback]
 }
 
-fn summarize(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
+fn to_host_route(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
     let (is_local, mut next_hop) = (route.header.kind == RouteType::Local, None);
     let mut summary =
         HostRoute { prefix: paths::prefix(route)?, device: None, has_gateway: false, is_local };
@@ -105,7 +105,7 @@ fn summarize(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
         match attribute {
             RouteAttribute::Oif(index) => summary.device = Some(*index),
             RouteAttribute::Gateway(gateway) => {
-                (summary.has_gateway, next_hop) = (true, address(gateway))
+                (summary.has_gateway, next_hop) = (true, to_ip_addr(gateway))
             }
             _ => {}
         }

@@ -81,15 +81,15 @@ impl Netlink {
 
     /// All devices of the namespace.
     pub fn links(&mut self) -> Result<Vec<Link>, Error> {
-        Ok(self.list("devices", vec![])?.map(parse).collect())
+        Ok(self.dump_links("devices", vec![])?.map(parse_link).collect())
     }
 
     /// The namespace's macvlan devices in bridge mode.
     pub fn bridged_macvlans(&mut self) -> Result<Vec<Link>, Error> {
         // The kernel filters the dump by link kind, but only if the macvlan module is loaded.
         let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan)]);
-        let links = self.list("macvlan devices", vec![kind])?;
-        Ok(links.filter(is_bridged_macvlan).map(parse).collect())
+        let links = self.dump_links("macvlan devices", vec![kind])?;
+        Ok(links.filter(is_bridged_macvlan).map(parse_link).collect())
     }
 
     /// Brings a device up.
@@ -208,7 +208,7 @@ impl Netlink {
         peer_attrs.push(LinkAttribute::IfName(peer.to_owned()));
         peer_attrs.extend(peer_netns.map(|n| LinkAttribute::NetNsFd(n.as_fd().as_raw_fd())));
         let data = InfoData::Veth(InfoVeth::Peer(link_message(0, peer_attrs)));
-        self.create("add veth", name, InfoKind::Veth, Some(data), queue_attributes(queues))
+        self.create_link("add veth", name, InfoKind::Veth, Some(data), queue_attributes(queues))
     }
 
     /// Creates a bridge without STP.
@@ -216,13 +216,13 @@ impl Netlink {
     /// # Errors
     /// `EEXIST` if the name is taken.
     pub fn add_bridge(&mut self, name: &str) -> Result<(), Error> {
-        self.create("add bridge", name, InfoKind::Bridge, None, vec![])
+        self.create_link("add bridge", name, InfoKind::Bridge, None, vec![])
     }
 
     fn find_link(&mut self, index: u32, name: Option<&str>) -> Result<Option<Link>, Error> {
         match self.query_link_message(index, name) {
-            Err(error) if error.is(Errno::NODEV) => Ok(None),
-            result => result.map(parse).map(Some),
+            Err(error) if error.has_errno(Errno::NODEV) => Ok(None),
+            result => result.map(parse_link).map(Some),
         }
     }
 
@@ -238,11 +238,11 @@ impl Netlink {
         let request = RouteNetlinkMessage::GetLink(link_message(index, Vec::from_iter(name)));
         match self.query(context, request)? {
             Some(RouteNetlinkMessage::NewLink(link)) => Ok(link),
-            _ => Err(context.unreadable("the reply contains no device")),
+            _ => Err(context.decode_error("the reply contains no device")),
         }
     }
 
-    fn list(
+    fn dump_links(
         &mut self,
         device: &str,
         filter: Vec<LinkAttribute>,
@@ -255,7 +255,7 @@ impl Netlink {
         }))
     }
 
-    pub(super) fn create(
+    pub(super) fn create_link(
         &mut self,
         operation: &'static str,
         device: &str,
@@ -305,7 +305,7 @@ fn queue_attributes(queues: u32) -> Vec<LinkAttribute> {
     vec![LinkAttribute::NumTxQueues(queues), LinkAttribute::NumRxQueues(queues)]
 }
 
-fn parse(message: LinkMessage) -> Link {
+fn parse_link(message: LinkMessage) -> Link {
     let flags = message.header.flags;
     let mut link = Link {
         index: message.header.index,
@@ -331,7 +331,7 @@ fn parse(message: LinkMessage) -> Link {
             LinkAttribute::Controller(index) => link.master = Some(index),
             LinkAttribute::Link(index) if is_same_netns => link.lower = Some(index),
             LinkAttribute::LinkInfo(infos) => {
-                infos.iter().for_each(|info| read_info(&mut link, info))
+                infos.iter().for_each(|info| read_link_info(&mut link, info))
             }
             _ => {}
         }
@@ -349,7 +349,7 @@ fn is_bridged_macvlan(message: &LinkMessage) -> bool {
     )
 }
 
-fn read_info(link: &mut Link, info: &LinkInfo) {
+fn read_link_info(link: &mut Link, info: &LinkInfo) {
     match info {
         LinkInfo::Kind(kind) => link.kind = Some(kind.to_string()),
         LinkInfo::Data(InfoData::Bridge(settings)) => {
@@ -377,14 +377,14 @@ mod tests {
         let (near, far) = (TempNetns::new(), TempNetns::new());
         let index = near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 3, Some(&far.netns)).unwrap();
-            let link = nl.existing("a0");
+            let link = nl.expect_link("a0");
             nl.set_up(link.index).unwrap();
-            let without_peer = nl.existing("a0");
-            assert!(without_peer.up && !without_peer.carrier && !without_peer.running);
+            let peer_down_link = nl.expect_link("a0");
+            assert!(peer_down_link.up && !peer_down_link.carrier && !peer_down_link.running);
             link.index
         });
         far.with_netlink(|nl| {
-            let link = nl.existing("b0");
+            let link = nl.expect_link("b0");
             assert_eq!(link.kind.as_deref(), Some("veth"));
             nl.set_up(link.index).unwrap();
         });
@@ -392,7 +392,7 @@ mod tests {
             let link = nl.link_at(index).unwrap().unwrap();
             assert!(link.up && link.carrier);
             nl.set_down(index).unwrap();
-            assert!(!nl.existing("a0").up);
+            assert!(!nl.expect_link("a0").up);
             nl.delete(index).unwrap();
             assert_eq!(nl.link("a0").unwrap(), None);
         });
@@ -403,7 +403,7 @@ mod tests {
     fn attributes_are_set_and_read_back() {
         TempNetns::new().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
-            let (index, bridge) = (nl.add_pair(), nl.existing("br0"));
+            let (index, bridge) = (nl.add_veth_pair(), nl.expect_link("br0"));
             let mac: MacAddr = "02:42:0a:00:09:41".parse().unwrap();
             nl.rename(index, "eth0").unwrap();
             nl.set_mac(index, mac).unwrap();
@@ -412,13 +412,13 @@ mod tests {
             nl.set_queue_length(index, 257).unwrap();
             nl.set_gso_max(index, 32_000, 44).unwrap();
             nl.set_master(index, Some(bridge.index)).unwrap();
-            let link = nl.existing("eth0");
+            let link = nl.expect_link("eth0");
             assert_eq!((link.index, link.mac, link.mtu), (index, mac, 9000));
             assert_eq!(link.alias.as_deref(), Some("heddle:web-1"));
             assert_eq!(link.master, Some(bridge.index));
             assert_eq!(bridge.kind.as_deref(), Some("bridge"));
             nl.set_master(index, None).unwrap();
-            assert_eq!(nl.existing("eth0").master, None);
+            assert_eq!(nl.expect_link("eth0").master, None);
             let names: Vec<_> = nl.links().unwrap().into_iter().map(|l| l.name).collect();
             assert!(["lo", "br0", "eth0", "b0"].iter().all(|n| names.iter().any(|m| m == n)));
         });
@@ -428,12 +428,12 @@ mod tests {
     fn alias_survives_a_move_to_another_namespace() {
         let (from, to) = (TempNetns::new(), TempNetns::new());
         from.with_netlink(|nl| {
-            let index = nl.add_pair();
+            let index = nl.add_veth_pair();
             nl.set_alias(index, "kept").unwrap();
             nl.move_to(index, &to.netns).unwrap();
             assert_eq!(nl.link("a0").unwrap(), None);
         });
-        let moved_link = to.with_netlink(|nl| nl.existing("a0"));
+        let moved_link = to.with_netlink(|nl| nl.expect_link("a0"));
         assert_eq!(moved_link.alias.as_deref(), Some("kept"));
     }
 
@@ -441,9 +441,9 @@ mod tests {
     fn errors_name_the_operation_and_the_device() {
         TempNetns::new().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
-            let duplicate = nl.add_bridge("br0").unwrap_err();
-            assert!(duplicate.is(Errno::EXIST));
-            let index = nl.existing("br0").index;
+            let exists_error = nl.add_bridge("br0").unwrap_err();
+            assert!(exists_error.has_errno(Errno::EXIST));
+            let index = nl.expect_link("br0").index;
             let multicast_error = nl.set_mac(index, MacAddr::BROADCAST).unwrap_err();
             assert!(multicast_error.to_string().starts_with("cannot set the address of br0: "));
             let missing_error = nl.set_up(4711).unwrap_err();

@@ -49,7 +49,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The receive buffer's size. A dump's messages have at most 32 KiB (`netlink_dump`,
 /// `net/netlink`).
-const RECEIVE_BYTES: usize = 64 << 10;
+const RECV_BUFFER_LEN: usize = 64 << 10;
 
 /// How often a dump is tried while concurrent changes interrupt it.
 const DUMP_ATTEMPTS: u32 = 10;
@@ -101,16 +101,16 @@ impl Error {
         }
     }
 
-    fn is(&self, errno: Errno) -> bool {
+    fn has_errno(&self, errno: Errno) -> bool {
         self.errno() == Some(errno.raw_os_error())
     }
 }
 
 /// Converts a failure with one of `errnos` into success, for errors that mean there was nothing to do.
 fn ignore_errnos(errnos: &[Errno], result: Result<(), Error>) -> Result<(), Error> {
-    result.or_else(
-        |error| if errnos.iter().any(|errno| error.is(*errno)) { Ok(()) } else { Err(error) },
-    )
+    result.or_else(|error| {
+        if errnos.iter().any(|errno| error.has_errno(*errno)) { Ok(()) } else { Err(error) }
+    })
 }
 
 /// An rtnetlink socket. It stays in the namespace in which it was opened.
@@ -152,7 +152,7 @@ impl Netlink {
             Ok(socket)
         };
         let socket = open().map_err(|e: Errno| Error::Open(e.into()))?;
-        Ok(Self { socket, buffer: vec![0; RECEIVE_BYTES], sequence: 0 })
+        Ok(Self { socket, buffer: vec![0; RECV_BUFFER_LEN], sequence: 0 })
     }
 
     /// Sends a request that modifies kernel state, and waits for its acknowledgement.
@@ -225,7 +225,7 @@ impl Netlink {
                 return Ok(objects);
             }
         }
-        Err(context.unreadable("the dump was repeatedly interrupted by changes"))
+        Err(context.decode_error("the dump was repeatedly interrupted by changes"))
     }
 
     /// Sends a single request message, and passes the objects of the response to `visit`: see [`Netlink::exchange`].
@@ -268,20 +268,20 @@ impl Netlink {
         datagram: &[u8],
         visit: &mut dyn FnMut(M) -> bool,
     ) -> Result<bool, Error> {
-        let no_answer = |errno| context.no_answer(errno);
-        rustix::net::send(&self.socket, datagram, SendFlags::empty()).map_err(no_answer)?;
+        let socket_error = |errno| context.socket_error(errno);
+        rustix::net::send(&self.socket, datagram, SendFlags::empty()).map_err(socket_error)?;
         let mut is_consistent = true;
         loop {
             let received = rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC);
-            let Some(response) = self.buffer.get(..received.map_err(no_answer)?.1) else {
-                return Err(context.unreadable("the message exceeds the receive buffer"));
+            let Some(response) = self.buffer.get(..received.map_err(socket_error)?.1) else {
+                return Err(context.decode_error("the message exceeds the receive buffer"));
             };
-            for message in decode(response) {
-                let message = message.map_err(|error| context.unreadable(&error.to_string()))?;
+            for message in decode_messages(response) {
+                let message = message.map_err(|error| context.decode_error(&error.to_string()))?;
                 // Other sequence numbers are late responses to requests that timed out.
                 if message.header.sequence_number == self.sequence {
                     is_consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
-                    if context.handle(message.payload, visit)? {
+                    if context.handle_response(message.payload, visit)? {
                         return Ok(is_consistent);
                     }
                 }
@@ -292,7 +292,7 @@ impl Netlink {
 
 impl Context<'_> {
     /// Handles one message of a response. Returns true for the last.
-    fn handle<M: Message>(
+    fn handle_response<M: Message>(
         self,
         payload: NetlinkPayload<M>,
         visit: &mut dyn FnMut(M) -> bool,
@@ -300,34 +300,34 @@ impl Context<'_> {
         match payload {
             NetlinkPayload::InnerMessage(object) => Ok(!visit(object)),
             NetlinkPayload::Error(response) if response.code.is_some() => {
-                Err(self.refused(response.to_io()))
+                Err(self.kernel_error(response.to_io()))
             }
             NetlinkPayload::Done(status) if status.code != 0 => {
-                Err(self.refused(io::Error::from_raw_os_error(status.code.saturating_abs())))
+                Err(self.kernel_error(io::Error::from_raw_os_error(status.code.saturating_abs())))
             }
             NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => Ok(true),
-            NetlinkPayload::Overrun(_) => Err(self.no_answer(Errno::NOBUFS)),
+            NetlinkPayload::Overrun(_) => Err(self.socket_error(Errno::NOBUFS)),
             _ => Ok(false),
         }
     }
 
-    fn refused(self, source: io::Error) -> Error {
+    fn kernel_error(self, source: io::Error) -> Error {
         Error::Refused { operation: self.operation, device: self.device.to_owned(), source }
     }
 
-    fn no_answer(self, errno: Errno) -> Error {
+    fn socket_error(self, errno: Errno) -> Error {
         let source = errno.into();
         Error::NoAnswer { operation: self.operation, device: self.device.to_owned(), source }
     }
 
-    fn unreadable(self, detail: &str) -> Error {
+    fn decode_error(self, detail: &str) -> Error {
         let (operation, device) = (self.operation, self.device.to_owned());
         Error::Unreadable { operation, device, detail: detail.to_owned() }
     }
 }
 
 /// The messages of a datagram. Each starts with its length, at a multiple of four bytes (`NLMSG_ALIGN`).
-fn decode<M: Message>(
+fn decode_messages<M: Message>(
     mut rest: &[u8],
 ) -> impl Iterator<Item = Result<NetlinkMessage<M>, DecodeError>> {
     std::iter::from_fn(move || {

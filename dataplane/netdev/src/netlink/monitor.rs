@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use rustix::net::netlink::SocketAddrNetlink;
 
-use super::{Error, Netlink, decode};
+use super::{Error, Netlink, decode_messages};
 #[doc(hidden)]
 pub use crate::released::netlink::monitor::*;
 
@@ -58,7 +58,7 @@ impl Monitor {
         use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
         let mut devices = BTreeSet::new();
         let is_complete = self.0.read_events(|datagram| {
-            for message in decode(datagram).flatten() {
+            for message in decode_messages(datagram).flatten() {
                 let NetlinkPayload::InnerMessage(event) = message.payload else { continue };
                 devices.extend(match event {
                     NewLink(link) | DelLink(link) => Some(link.header.index),
@@ -106,7 +106,7 @@ mod tests {
             let mut monitor = Monitor::open().unwrap();
             assert!(monitor.take().is_empty());
             netlink.add_veth("a0", "a1", 3, None).unwrap();
-            let [near, far] = ["a0", "a1"].map(|name| netlink.existing(name));
+            let [near, far] = ["a0", "a1"].map(|name| netlink.expect_link(name));
             assert_eq!((near.rx_queues, far.rx_queues), (3, 3));
             assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
             netlink.set_mtu(near.index, 9000).unwrap();
@@ -123,7 +123,7 @@ mod tests {
     fn added_and_removed_addresses_are_reported() {
         TempNetns::new().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
-            let index = netlink.add_pair();
+            let index = netlink.add_veth_pair();
             netlink.set_up(index).unwrap();
             monitor.take();
             // The kernel reports IPv6 addresses later, after duplicate address detection.
@@ -140,7 +140,7 @@ mod tests {
     fn event_overflow_reports_any_device_as_changed() {
         TempNetns::new().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
-            let index = netlink.add_pair();
+            let index = netlink.add_veth_pair();
             for mtu in 1000..2000 {
                 netlink.set_mtu(index, mtu).unwrap();
             }

@@ -19,7 +19,7 @@ pub use crate::released::netlink::neighbor::*;
 
 /// The `NDA_PROTOCOL` of heddle's entries, unassigned in `rtnetlink.h`. It identifies the entries
 /// that a killed process left behind.
-const PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
+const HEDDLE_PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
 
 /// The maximum number of attempts to update a neighbour entry, which may appear or expire between the lookup and the update.
 const MAX_ATTEMPTS: u32 = 3;
@@ -64,7 +64,7 @@ impl Netlink {
         let request = RouteNetlinkMessage::GetNeighbour(entry_message(index, address));
         match self.query(context, request) {
             Ok(Some(RouteNetlinkMessage::NewNeighbour(entry))) => Ok(Some(parse(&entry))),
-            Err(error) if error.is(Errno::NOENT) => Ok(None),
+            Err(error) if error.has_errno(Errno::NOENT) => Ok(None),
             other => other.map(|_| None),
         }
     }
@@ -85,7 +85,7 @@ impl Netlink {
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
             let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
-            let request = ntf_use_request(index, address, PROTOCOL, Some(managed));
+            let request = ntf_use_request(index, address, HEDDLE_PROTOCOL, Some(managed));
             // The entry may have appeared or expired since the lookup.
             ignore_errnos(&[Errno::EXIST, Errno::NOENT], self.change(context, request, flags))?;
         }
@@ -204,7 +204,7 @@ fn parse(message: &NeighbourMessage) -> Neighbor {
             NeighbourAttribute::ExtFlags(flags) => {
                 is_managed = flags.contains(NeighbourExtFlags::Managed);
             }
-            NeighbourAttribute::Protocol(protocol) => is_ours = *protocol == PROTOCOL,
+            NeighbourAttribute::Protocol(protocol) => is_ours = *protocol == HEDDLE_PROTOCOL,
             _ => {}
         }
     }
@@ -240,7 +240,7 @@ mod tests {
     use std::net::UdpSocket;
 
     use super::*;
-    use crate::testing::{TempNetns, host, parse_ip, wait_until};
+    use crate::testing::{TempNetns, host_with_veth, parse_ip, wait_until};
 
     #[test]
     fn only_unresolved_neighbours_are_flushed() {
@@ -249,7 +249,7 @@ mod tests {
             [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| parse_ip(&a))
         };
         let configure = |nl: &mut Netlink, name: &str, host: u8| {
-            let index = nl.existing(name).index;
+            let index = nl.expect_link(name).index;
             for (address, length) in addresses(host).into_iter().zip([24, 64]) {
                 nl.add_address(index, (address, length)).unwrap();
             }
@@ -274,7 +274,7 @@ mod tests {
     /// Two hosts on a veth pair: `192.0.2.1` on `a0`, which probes its neighbours several times a
     /// second, and `192.0.2.2`.
     fn linked_hosts() -> (TempNetns, TempNetns, u32) {
-        let (near, index) = host();
+        let (near, index) = host_with_veth();
         let far = TempNetns::new();
         near.ip(&format!("link set b0 netns {}", far.name));
         far.ip("address add 192.0.2.2/24 dev b0");
@@ -341,8 +341,8 @@ mod tests {
             assert_eq!(nl.keep_neighbor(index, to).unwrap(), Neighbor { answer: PEER_MAC, keeper });
             let absent_host = parse_ip("192.0.2.3");
             assert_eq!(nl.keep_neighbor(index, absent_host).unwrap().answer, Resolution::Pending);
-            let answer = |nl: &mut Netlink| nl.keep_neighbor(index, absent_host).unwrap().answer;
-            wait_until("resolution fails", || answer(nl) == Resolution::Silent);
+            let resolve = |nl: &mut Netlink| nl.keep_neighbor(index, absent_host).unwrap().answer;
+            wait_until("resolution fails", || resolve(nl) == Resolution::Silent);
             nl.release_neighbor(index, absent_host).unwrap();
             assert_eq!(nl.neighbor(index, absent_host).unwrap(), None);
             let error = nl.keep_neighbor(67, to).unwrap_err();
@@ -358,7 +358,7 @@ mod tests {
         near.ip(&format!("neigh add 192.0.2.3 {lladdr} nud reachable extern_learn"));
         near.ip("neigh add 192.0.2.4 dev a0 managed");
         near.with_netlink(|nl| {
-            let before = nl.neighbors(index).unwrap();
+            let old_entries = nl.neighbors(index).unwrap();
             for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(parse_ip) {
                 assert_eq!(nl.keep_neighbor(index, to).unwrap().keeper, Maintainer::Other, "{to}");
                 nl.release_neighbor(index, to).unwrap();
@@ -369,7 +369,7 @@ mod tests {
                 };
                 entries.iter().map(key_of).collect::<Vec<_>>()
             };
-            assert_eq!(flags(&nl.neighbors(index).unwrap()), flags(&before));
+            assert_eq!(flags(&nl.neighbors(index).unwrap()), flags(&old_entries));
             assert_eq!(state(nl, index), NeighbourState::Permanent);
         });
     }

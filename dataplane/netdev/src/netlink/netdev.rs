@@ -49,11 +49,11 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     };
     let name = attribute(CTRL_ATTR_FAMILY_NAME, FAMILY_NAME.to_bytes_with_nul());
     let family = match query(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID) {
-        Err(error) if error.is(Errno::NOENT) => return Ok(None),
+        Err(error) if error.has_errno(Errno::NOENT) => return Ok(None),
         response => response?,
     };
     let Some(family) = family.and_then(|number| u16::try_from(number).ok()) else {
-        return Err(context.unreadable("the generic netlink family has no id"));
+        return Err(context.decode_error("the generic netlink family has no id"));
     };
     let device = attribute(NETDEV_A_DEV_IFINDEX, &index.to_ne_bytes());
     let features = query(family, NETDEV_CMD_DEV_GET, device, NETDEV_A_DEV_XDP_FEATURES)?;
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn loopback_and_veth_have_no_zero_copy() {
         let (loopback, veth, missing) = TempNetns::new().with_netlink(|netlink| {
-            let index = netlink.add_pair();
+            let index = netlink.add_veth_pair();
             (has_zero_copy(1), has_zero_copy(index), has_zero_copy(index + 67))
         });
         assert!(!loopback.unwrap());

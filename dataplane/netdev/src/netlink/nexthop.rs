@@ -19,7 +19,7 @@ const NHA_ENCAP_TYPE: u16 = 7;
 
 /// The size of a group member (`struct nexthop_grp`): ID, weight minus one, the weight's upper
 /// byte, and two reserved bytes.
-const MEMBER_BYTES: usize = 8;
+const GROUP_MEMBER_LEN: usize = 8;
 
 /// The flags of an unusable next hop (`RTNH_F_DEAD`, `RTNH_F_LINKDOWN`).
 const DOWN_FLAGS: u32 = 1 | 16;
@@ -28,32 +28,32 @@ impl Netlink {
     /// Resolves a next-hop ID to one next hop or to the members of a group. Members that were
     /// deleted meanwhile are omitted.
     pub(super) fn next_hops(&mut self, id: u32) -> Result<Vec<NextHop>, Error> {
-        let Some(object) = self.next_hop(id)? else { return Ok(Vec::new()) };
-        let mut hops = Vec::from_iter(hop(&object, 1));
+        let Some(object) = self.query_next_hop(id)? else { return Ok(Vec::new()) };
+        let mut hops = Vec::from_iter(parse_hop(&object, 1));
         let members = Attributes(&object.attributes).bytes(NHA_GROUP).unwrap_or_default();
-        for &[a, b, c, d, low, high, ..] in members.as_chunks::<MEMBER_BYTES>().0 {
-            let member = self.next_hop(u32::from_ne_bytes([a, b, c, d]))?;
+        for &[a, b, c, d, low, high, ..] in members.as_chunks::<GROUP_MEMBER_LEN>().0 {
+            let member = self.query_next_hop(u32::from_ne_bytes([a, b, c, d]))?;
             let weight = u16::from_le_bytes([low, high]).saturating_add(1);
-            hops.extend(member.and_then(|member| hop(&member, weight)));
+            hops.extend(member.and_then(|member| parse_hop(&member, weight)));
         }
         Ok(hops)
     }
 
-    fn next_hop(&mut self, id: u32) -> Result<Option<NextHopMessage>, Error> {
+    fn query_next_hop(&mut self, id: u32) -> Result<Option<NextHopMessage>, Error> {
         let name = id.to_string();
         let context = Context { operation: "look up next hop", device: &name };
         let attributes = attribute(NHA_ID, &id.to_ne_bytes());
         match self
             .query(context, NextHopMessage { kind: RTM_GETNEXTHOP, header: [0; 8], attributes })
         {
-            Err(error) if error.is(Errno::NOENT) => Ok(None),
+            Err(error) if error.has_errno(Errno::NOENT) => Ok(None),
             result => result,
         }
     }
 }
 
 /// Parses a single next hop; `None` for a next-hop group or a blackhole.
-fn hop(object: &NextHopMessage, weight: u16) -> Option<NextHop> {
+fn parse_hop(object: &NextHopMessage, weight: u16) -> Option<NextHop> {
     let ([.., a, b, c, d], attributes) = (object.header, Attributes(&object.attributes));
     let is_down = u32::from_ne_bytes([a, b, c, d]) & DOWN_FLAGS != 0;
     Some(NextHop {
@@ -73,11 +73,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::host;
+    use crate::testing::host_with_veth;
 
     #[test]
     fn route_lookup_resolves_next_hop_objects_and_groups() {
-        let (namespace, index) = host();
+        let (namespace, index) = host_with_veth();
         for arguments in [
             "id 1 via 192.0.2.2 dev a0",
             "id 2 via 2001:db8::2 dev a0",
@@ -114,13 +114,13 @@ mod tests {
             content in prop_oneof![vec(any::<u8>(), 0..67), vec(0..9u8, 0..257)],
         ) {
             let length = u32::try_from(content.len() + 16).unwrap();
-            let head = [&length.to_ne_bytes()[..], &RTM_NEWNEXTHOP.to_ne_bytes(), &[0; 10]].concat();
-            let response = NetlinkMessage::<NextHopMessage>::deserialize(&[head, content].concat());
+            let header_start = [&length.to_ne_bytes()[..], &RTM_NEWNEXTHOP.to_ne_bytes(), &[0; 10]].concat();
+            let response = NetlinkMessage::<NextHopMessage>::deserialize(&[header_start, content].concat());
             let is_decoded = response.is_ok();
             prop_assert!(!is_decoded || length >= 24);
             if let Ok(NetlinkPayload::InnerMessage(object)) = response.map(|response| response.payload) {
                 // A message that is too short for a device attribute (`NHA_OIF`) must not yield a next hop.
-                prop_assert!(hop(&object, 1).is_none() || length >= 30);
+                prop_assert!(parse_hop(&object, 1).is_none() || length >= 30);
             }
         }
     }

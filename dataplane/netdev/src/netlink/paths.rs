@@ -10,7 +10,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::address::{Prefix, default_prefix};
-use super::{Error, Netlink, decode, neighbor, route};
+use super::{Error, Netlink, decode_messages, neighbor, route};
 #[doc(hidden)]
 pub use crate::released::netlink::paths::*;
 
@@ -67,7 +67,7 @@ impl Monitor {
     /// Takes the events since the last call, without blocking. A large backlog takes several calls.
     pub fn take(&mut self) -> RouteEvents {
         let mut changes = Changes::default();
-        let is_complete = self.0.read_events(|datagram| changes.read(datagram));
+        let is_complete = self.0.read_events(|datagram| changes.record_events(datagram));
         if is_complete { RouteEvents::Of(changes) } else { RouteEvents::OfAny }
     }
 }
@@ -82,16 +82,16 @@ impl AsFd for Monitor {
 impl Changes {
     /// Records the changes in a netlink datagram. A message that cannot be decoded, such as `RTM_NEWNEXTHOP` or
     /// `RTM_DELNEXTHOP`, marks every route as possibly changed.
-    fn read(&mut self, datagram: &[u8]) {
-        for message in decode(datagram) {
+    fn record_events(&mut self, datagram: &[u8]) {
+        for message in decode_messages(datagram) {
             match message {
-                Ok(message) => self.add(message.payload),
+                Ok(message) => self.record_event(message.payload),
                 Err(_) => self.any_route = true,
             }
         }
     }
 
-    fn add(&mut self, payload: NetlinkPayload<RouteNetlinkMessage>) {
+    fn record_event(&mut self, payload: NetlinkPayload<RouteNetlinkMessage>) {
         let NetlinkPayload::InnerMessage(message) = payload else { return };
         match message {
             RouteNetlinkMessage::NewLink(link) | RouteNetlinkMessage::DelLink(link) => {
@@ -118,7 +118,7 @@ impl Changes {
 pub(super) fn prefix(route: &RouteMessage) -> Option<Prefix> {
     let length = route.header.destination_prefix_length;
     let destination = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) => route::address(address),
+        RouteAttribute::Destination(address) => route::to_ip_addr(address),
         _ => None,
     });
     match (destination, length, route.header.address_family) {
@@ -134,9 +134,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{host, parse_ip};
+    use crate::testing::{host_with_veth, parse_ip};
 
-    fn changes(monitor: &mut Monitor) -> Changes {
+    fn take_changes(monitor: &mut Monitor) -> Changes {
         match monitor.take() {
             RouteEvents::Of(changes) => changes,
             RouteEvents::OfAny => panic!("events were lost"),
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn route_rule_neighbour_and_link_changes_are_reported() {
-        let (namespace, index) = host();
+        let (namespace, index) = host_with_veth();
         let mut monitor = namespace.netns.run(|| Monitor::open().unwrap()).unwrap();
         for (arguments, prefix) in [
             ("route add 198.51.100.0/24 via 192.0.2.2", ("198.51.100.0", 24)),
@@ -155,14 +155,14 @@ mod tests {
             ("-6 route add default via 2001:db8::2", ("::", 0)),
         ] {
             namespace.ip(arguments);
-            let routes = changes(&mut monitor).routes;
+            let routes = take_changes(&mut monitor).routes;
             assert!(routes.contains(&(parse_ip(prefix.0), prefix.1)), "{arguments}: {routes:?}");
         }
         namespace.ip("neigh add 192.0.2.3 lladdr 02:00:00:00:00:03 dev a0");
         let neighbor = (index, parse_ip("192.0.2.3"));
-        assert!(changes(&mut monitor).neighbors.contains(&neighbor));
+        assert!(take_changes(&mut monitor).neighbors.contains(&neighbor));
         namespace.ip("neigh del 192.0.2.3 dev a0");
-        assert!(changes(&mut monitor).neighbors.contains(&neighbor));
+        assert!(take_changes(&mut monitor).neighbors.contains(&neighbor));
         for arguments in [
             "rule add from 192.0.2.1 table 67",
             "rule del from 192.0.2.1 table 67",
@@ -171,32 +171,32 @@ mod tests {
             "address del 192.0.2.1/24 dev a0",
         ] {
             namespace.ip(arguments);
-            assert!(changes(&mut monitor).any_route, "{arguments}");
+            assert!(take_changes(&mut monitor).any_route, "{arguments}");
         }
         namespace.ip("link set a0 mtu 9000");
-        assert!(changes(&mut monitor).links.contains(&index));
+        assert!(take_changes(&mut monitor).links.contains(&index));
         namespace.ip("link del a0");
-        assert!(changes(&mut monitor).links.contains(&index));
+        assert!(take_changes(&mut monitor).links.contains(&index));
     }
 
     #[test]
     fn event_overflow_reports_everything_as_changed() {
-        let (namespace, index) = host();
+        let (namespace, index) = host_with_veth();
         namespace.with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             for mtu in (1000..9000).cycle().take(16_000) {
                 netlink.set_mtu(index, mtu).unwrap();
             }
-            let mut calls = (0..100).map(|_| monitor.take());
-            assert!(calls.any(|events| events == RouteEvents::OfAny));
+            let mut event_batches = (0..100).map(|_| monitor.take());
+            assert!(event_batches.any(|events| events == RouteEvents::OfAny));
             while !monitor.take().is_empty() {}
             netlink.set_mtu(index, 9999).unwrap();
-            assert!(changes(&mut monitor).links.contains(&index));
+            assert!(take_changes(&mut monitor).links.contains(&index));
         });
     }
 
     /// A message of a subscribed type, with arbitrary content.
-    fn message() -> impl Strategy<Value = Vec<u8>> {
+    fn any_message() -> impl Strategy<Value = Vec<u8>> {
         let kind = prop_oneof![0u16..120, 16..34u16, 103..107u16];
         let contents = prop_oneof![vec(any::<u8>(), 0..67), vec(0..9u8, 0..257)];
         (kind, contents, -20..20i32).prop_map(|(kind, content, length_error)| {
@@ -208,10 +208,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_event_datagrams_are_parsed_safely(messages in vec(message(), 0..9)) {
+        fn arbitrary_event_datagrams_are_parsed_safely(messages in vec(any_message(), 0..9)) {
             let mut changes = Changes::default();
             let datagram = messages.concat();
-            changes.read(&datagram);
+            changes.record_events(&datagram);
             let change_count = changes.links.len() + changes.neighbors.len() + changes.routes.len();
             prop_assert!(change_count <= datagram.len() / 16);
         }

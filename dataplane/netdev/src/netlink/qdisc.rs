@@ -51,7 +51,7 @@ fn qdisc(index: u32, parent: TcHandle, kind: &str) -> TcMessage {
     message
 }
 
-fn clsact(index: u32) -> TcMessage {
+fn clsact_message(index: u32) -> TcMessage {
     let mut message = qdisc(index, TcHandle::CLSACT, "clsact");
     message.header.handle.major = TcHandle::CLSACT.major;
     message
@@ -129,8 +129,8 @@ impl Netlink {
     }
 
     fn remove_filters(&mut self, index: u32, handle: u32, priorities: &[u32]) -> Result<(), Error> {
-        let label = format!("device {index}");
-        let context = Context { operation: "remove a tc program from", device: &label };
+        let device_name = format!("device {index}");
+        let context = Context { operation: "remove a tc program from", device: &device_name };
         let ingress =
             FilterLocation { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
         let egress = FilterLocation { index, hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
@@ -150,7 +150,7 @@ impl Netlink {
             }
         }
         // Delete the now empty `clsact` qdisc. That fails with `EINVAL` if the filter was on an `ingress` qdisc instead.
-        let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
+        let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact_message(index));
         ignore_errnos(&[Errno::INVAL], self.change(context, qdisc, 0))
     }
 
@@ -162,7 +162,7 @@ impl Netlink {
         name: &str,
     ) -> Result<(), Error> {
         let (operation, index) = ("attach a tc program to", filters.index);
-        let qdisc = RouteNetlinkMessage::NewQueueDiscipline(clsact(index));
+        let qdisc = RouteNetlinkMessage::NewQueueDiscipline(clsact_message(index));
         self.add_if_missing(operation, index, qdisc)?;
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
@@ -186,15 +186,15 @@ mod tests {
         let namespace = TempNetns::new();
         namespace.ip("tuntap add tap0 mode tap multi_queue");
         namespace.with_netlink(|netlink| {
-            let index = netlink.existing("tap0").index;
+            let index = netlink.expect_link("tap0").index;
             netlink.remove_queue(index).unwrap();
             netlink.set_up(index).unwrap();
-            assert_eq!(netlink.existing("tap0").discipline.as_deref(), Some(NO_QUEUE));
+            assert_eq!(netlink.expect_link("tap0").discipline.as_deref(), Some(NO_QUEUE));
             // The default qdisc does not return after a link flap or a new queue length.
             netlink.set_down(index).unwrap();
             netlink.set_queue_length(index, 67).unwrap();
             netlink.set_up(index).unwrap();
-            assert_eq!(netlink.existing("tap0").discipline.as_deref(), Some(NO_QUEUE));
+            assert_eq!(netlink.expect_link("tap0").discipline.as_deref(), Some(NO_QUEUE));
         });
     }
 
@@ -202,9 +202,9 @@ mod tests {
     fn veth_gets_a_fifo_qdisc() {
         TempNetns::new().with_netlink(|netlink| {
             let index = netlink.add_running_pair();
-            assert_eq!(netlink.existing("a0").discipline.as_deref(), Some(NO_QUEUE));
+            assert_eq!(netlink.expect_link("a0").discipline.as_deref(), Some(NO_QUEUE));
             netlink.add_queue(index).unwrap();
-            assert_eq!(netlink.existing("a0").discipline.as_deref(), Some(FIFO));
+            assert_eq!(netlink.expect_link("a0").discipline.as_deref(), Some(FIFO));
         });
     }
 }

@@ -13,7 +13,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::address::{Prefix, family};
-use super::source::TABLE_BASE;
+use super::source::TABLE_ID_BASE;
 use super::{Context, Error, Netlink, paths};
 #[doc(hidden)]
 pub use crate::released::netlink::route::*;
@@ -113,8 +113,8 @@ impl Netlink {
         }
         let mut entries = Vec::new();
         for route in self.dump_routes(AddressFamily::Unspec)? {
-            if let Some((prefix, rank)) = paths::prefix(&route).zip(rank(&route)) {
-                entries.push(Entry { prefix, rank, route: self.resolve(route)? });
+            if let Some((prefix, rank)) = paths::prefix(&route).zip(lookup_order(&route)) {
+                entries.push(Entry { prefix, rank, route: self.resolve_route(route)? });
             }
         }
         Ok(Some(entries))
@@ -123,7 +123,7 @@ impl Netlink {
     /// The destination prefixes of all routes, except in the tables of
     /// [`Netlink::set_source_routes`].
     pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
-        let is_source_routing_table = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_BASE);
+        let is_source_routing_table = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_ID_BASE);
         let routes = self.dump_routes(AddressFamily::Unspec)?;
         let routes = routes.filter(|route| !route.attributes.iter().any(is_source_routing_table));
         Ok(routes.filter_map(|route| paths::prefix(&route)).collect())
@@ -139,8 +139,8 @@ impl Netlink {
         let name = to.to_string();
         let context = Context { operation: "look up the route to", device: &name };
         match self.query(context, lookup_request(to, from)) {
-            Ok(Some(RouteNetlinkMessage::NewRoute(message))) => self.resolve(message),
-            Ok(_) => Err(context.unreadable("the reply contains no route")),
+            Ok(Some(RouteNetlinkMessage::NewRoute(message))) => self.resolve_route(message),
+            Ok(_) => Err(context.decode_error("the reply contains no route")),
             Err(error) => no_route_reason(&error).map(Err).ok_or(error),
         }
     }
@@ -161,12 +161,12 @@ impl Netlink {
 
     /// Parses a route, and resolves its next-hop object. With `net.ipv4.nexthop_compat_mode` off,
     /// the route has only the object's ID.
-    fn resolve(&mut self, message: RouteMessage) -> Result<Result<Route, NoRoute>, Error> {
+    fn resolve_route(&mut self, message: RouteMessage) -> Result<Result<Route, NoRoute>, Error> {
         let next_hop_id = message.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::NhId(id) => Some(*id),
             _ => None,
         });
-        let mut parsed = parse(message);
+        let mut parsed = parse_route(message);
         if let (Some(id), Ok(route)) = (next_hop_id, &mut parsed)
             && route.hops.is_empty()
         {
@@ -194,7 +194,7 @@ fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
 }
 
 /// The position of a route's table in the lookup order, and the route's metric; `None` if no default policy rule uses that table.
-fn rank(route: &RouteMessage) -> Option<(usize, u32)> {
+fn lookup_order(route: &RouteMessage) -> Option<(usize, u32)> {
     let (mut table, mut metric) = (u32::from(route.header.table), 0);
     for attribute in &route.attributes {
         match attribute {
@@ -233,7 +233,7 @@ fn no_route_reason(error: &Error) -> Option<NoRoute> {
     }
 }
 
-fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
+fn parse_route(message: RouteMessage) -> Result<Route, NoRoute> {
     match message.header.kind {
         RouteType::Unicast => {}
         RouteType::Local => return Err(NoRoute::Local),
@@ -252,7 +252,7 @@ fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
             RouteAttribute::MultiPath(hops) => route.hops.extend(hops.iter().filter_map(|path| {
                 hop(Some(path.interface_index), path.hops, path.flags, &path.attributes)
             })),
-            RouteAttribute::PrefSource(source) => route.source = address(&source),
+            RouteAttribute::PrefSource(source) => route.source = to_ip_addr(&source),
             RouteAttribute::Metrics(metrics) => {
                 route.mtu = metrics.iter().find_map(|metric| match metric {
                     RouteMetric::Mtu(bytes) => Some(*bytes),
@@ -276,7 +276,7 @@ fn hop(
     for attribute in attributes {
         match attribute {
             RouteAttribute::Oif(index) => device = Some(*index),
-            RouteAttribute::Gateway(via) => gateway = address(via),
+            RouteAttribute::Gateway(via) => gateway = to_ip_addr(via),
             RouteAttribute::Via(RouteVia::Inet(via)) => gateway = Some((*via).into()),
             RouteAttribute::Via(RouteVia::Inet6(via)) => gateway = Some((*via).into()),
             RouteAttribute::EncapType(_) | RouteAttribute::Encap(_) => is_encapsulated = true,
@@ -288,7 +288,7 @@ fn hop(
     Some(NextHop { device: device?, gateway, weight: u16::from(weight_minus_one) + 1, standing })
 }
 
-pub(super) fn address(attribute: &RouteAddress) -> Option<IpAddr> {
+pub(super) fn to_ip_addr(attribute: &RouteAddress) -> Option<IpAddr> {
     match attribute {
         RouteAddress::Inet(address) => Some((*address).into()),
         RouteAddress::Inet6(address) => Some((*address).into()),
@@ -300,7 +300,7 @@ pub(super) fn address(attribute: &RouteAddress) -> Option<IpAddr> {
 mod tests {
     use super::NextHopState::{Down, Usable};
     use super::*;
-    use crate::testing::{TempNetns, host, parse_ip, wait_until};
+    use crate::testing::{TempNetns, host_with_veth, parse_ip, wait_until};
 
     fn route(namespace: &TempNetns, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
         namespace.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)).unwrap())
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn the_matching_route_is_found_with_all_of_its_next_hops() {
-        let (namespace, index) = host();
+        let (namespace, index) = host_with_veth();
         let on_link = route(&namespace, "192.0.2.7", None).unwrap();
         let hop = NextHop { device: index, gateway: None, weight: 1, standing: Usable };
         let source = Some(parse_ip("192.0.2.1"));
@@ -359,13 +359,13 @@ mod tests {
 
     #[test]
     fn routes_are_listed_only_without_policy_rules() {
-        let (namespace, index) = host();
+        let (namespace, index) = host_with_veth();
         namespace.ip("route add default via 192.0.2.2 metric 67");
         namespace.ip("-6 route add default via 2001:db8::2");
         namespace.ip("route add blackhole 198.51.100.0/24");
         namespace.ip("route add 203.0.113.0/24 via 192.0.2.3 table 67");
-        let list = || namespace.with_netlink(|nl| nl.routes().unwrap());
-        let entries = list().expect("there are no other rules");
+        let list_routes = || namespace.with_netlink(|nl| nl.routes().unwrap());
+        let entries = list_routes().expect("there are no other rules");
         let find = |to: &str, length| {
             let has_prefix = |entry: &&Entry| entry.prefix == (parse_ip(to), length);
             entries.iter().find(has_prefix).map(|entry| (entry.rank, entry.route.clone()))
@@ -380,12 +380,12 @@ mod tests {
         }
         assert_eq!(find("203.0.113.0", 24), None, "no default rule uses table 67");
         namespace.ip("rule add from 192.0.2.1 table 67");
-        assert_eq!(list(), None);
+        assert_eq!(list_routes(), None);
     }
 
     #[test]
     fn unusable_routes_report_their_type() {
-        let (namespace, _) = host();
+        let (namespace, _) = host_with_veth();
         for (kind, octet) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
             namespace.ip(&format!("route add {kind} 198.51.{octet}.0/24"));
             namespace.ip(&format!("-6 route add {kind} 2001:db8:{octet}::/64"));
@@ -409,7 +409,7 @@ mod tests {
 
     #[test]
     fn lookup_applies_source_based_rules() {
-        let (namespace, _) = host();
+        let (namespace, _) = host_with_veth();
         namespace.ip("route add default via 192.0.2.2 table 67");
         namespace.ip("rule add from 192.0.2.1 table 67");
         assert_eq!(route(&namespace, "203.0.113.1", None), Err(NoRoute::NoRoute));

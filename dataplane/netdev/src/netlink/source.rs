@@ -11,11 +11,11 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{default_prefix, family, route};
+use super::address::{default_prefix, family, route_message};
 use super::{Context, Error, Netlink, ignore_errnos};
 
 /// A device's routing table ID is this base plus its index.
-pub(super) const TABLE_BASE: u32 = 0x6865_0000;
+pub(super) const TABLE_ID_BASE: u32 = 0x6865_0000;
 /// The rules' priority: ahead of the main table's 32766 (`fib_default_rules_init`,
 /// `net/ipv4/fib_rules.c`).
 const RULE_PRIORITY: u32 = 32_000;
@@ -30,9 +30,9 @@ impl Netlink {
         routes: &[(IpAddr, IpAddr)],
     ) -> Result<(), Error> {
         self.remove_rules(index, |source| !routes.iter().any(|(local, _)| *local == source))?;
-        let copies = self.copy_local_routes(index)?;
+        let copied_routes = self.copy_local_routes(index)?;
         let result = self.add_source_routes(index, routes);
-        for copy in copies {
+        for copy in copied_routes {
             let request = RouteNetlinkMessage::DelRoute(copy);
             self.remove_if_present("remove a route for", index, request, &[Errno::SRCH])?;
         }
@@ -40,15 +40,15 @@ impl Netlink {
     }
 
     fn add_source_routes(&mut self, index: u32, routes: &[(IpAddr, IpAddr)]) -> Result<(), Error> {
-        let table = TABLE_BASE + index;
+        let table = TABLE_ID_BASE + index;
         for &(source, gateway) in routes {
-            let mut route = route(default_prefix(gateway.is_ipv6()), Some(gateway), index);
+            let mut route = route_message(default_prefix(gateway.is_ipv6()), Some(gateway), index);
             route.header.table = RouteHeader::RT_TABLE_UNSPEC;
             route.attributes.push(RouteAttribute::Table(table));
             let request = RouteNetlinkMessage::NewRoute(route);
             let flags = NLM_F_CREATE | NLM_F_REPLACE;
             self.change_device("add a source route through", index, request, flags)?;
-            for rule in rules(source, table) {
+            for rule in source_rules(source, table) {
                 self.add_if_missing("add a rule for", index, RouteNetlinkMessage::NewRule(rule))?;
             }
         }
@@ -62,7 +62,7 @@ impl Netlink {
     /// lookup of containers that never get a rule.
     fn copy_local_routes(&mut self, index: u32) -> Result<Vec<RouteMessage>, Error> {
         const RT_TABLE_LOCAL: u8 = 255;
-        let mut copies = Vec::new();
+        let mut copied_routes = Vec::new();
         for mut copy in self.dump_routes(AddressFamily::Inet)? {
             if (copy.header.table, copy.header.kind) != (RT_TABLE_LOCAL, RouteType::Local) {
                 continue;
@@ -74,10 +74,10 @@ impl Netlink {
             let flags = NLM_F_CREATE | NLM_F_EXCL;
             // Adding the copy can fail harmlessly: its device may be down, or the main table may already have the route.
             if self.change_device("copy a route for", index, request, flags).is_ok() {
-                copies.push(copy);
+                copied_routes.push(copy);
             }
         }
-        Ok(copies)
+        Ok(copied_routes)
     }
 
     /// Removes a device's rules from [`Netlink::set_source_routes`], which would outlive the
@@ -92,7 +92,7 @@ impl Netlink {
         index: u32,
         should_remove: impl Fn(IpAddr) -> bool,
     ) -> Result<(), Error> {
-        let table = TABLE_BASE + index;
+        let table = TABLE_ID_BASE + index;
         let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
         let name = format!("device {index}");
         let context = Context { operation: "list the rules for", device: &name };
@@ -106,7 +106,7 @@ impl Netlink {
                 _ => None,
             });
             let Some(source) = source.filter(|source| should_remove(*source)) else { continue };
-            for rule in rules(source, table) {
+            for rule in source_rules(source, table) {
                 let request = RouteNetlinkMessage::DelRule(rule);
                 self.remove_if_present("remove a rule for", index, request, &[Errno::NOENT])?;
             }
@@ -116,14 +116,14 @@ impl Netlink {
 }
 
 /// The rules for one source: the main table without its default route, and then `table`.
-fn rules(source: IpAddr, table: u32) -> [RuleMessage; 2] {
-    let mut main_rule = rule(source, RouteHeader::RT_TABLE_MAIN.into(), RULE_PRIORITY);
+fn source_rules(source: IpAddr, table: u32) -> [RuleMessage; 2] {
+    let mut main_rule = rule_message(source, RouteHeader::RT_TABLE_MAIN.into(), RULE_PRIORITY);
     main_rule.attributes.push(RuleAttribute::SuppressPrefixLen(0));
-    [main_rule, rule(source, table, RULE_PRIORITY + 1)]
+    [main_rule, rule_message(source, table, RULE_PRIORITY + 1)]
 }
 
 /// A rule that looks up packets from `source` in `table`.
-fn rule(source: IpAddr, table: u32, priority: u32) -> RuleMessage {
+fn rule_message(source: IpAddr, table: u32, priority: u32) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = family(source);
     rule.header.src_len = if source.is_ipv4() { 32 } else { 128 };
@@ -144,11 +144,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::testing::{host, parse_ip};
+    use crate::testing::{host_with_veth, parse_ip};
 
     #[test]
     fn source_routes_override_the_default_route() {
-        let (namespace, index) = host();
+        let (namespace, index) = host_with_veth();
         // A default route through another device.
         namespace.ip("link add c0 type veth peer name d0");
         namespace.ip("link set c0 up");
@@ -183,15 +183,15 @@ mod tests {
     #[test]
     fn local_addresses_stay_reachable_while_the_first_rule_is_added() {
         for _ in 0..8 {
-            let (namespace, index) = host();
+            let (namespace, index) = host_with_veth();
             namespace.ip("link set lo up");
             let local = SocketAddr::from(([192, 0, 2, 1], 9));
             let socket = namespace.netns.run(|| UdpSocket::bind(local)).unwrap().unwrap();
             let routes = [(local.ip(), [192, 0, 2, 254].into())];
             socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-            let set = || Netlink::open().unwrap().set_source_routes(index, &routes).unwrap();
+            let set_routes = || Netlink::open().unwrap().set_source_routes(index, &routes).unwrap();
             thread::scope(|scope| {
-                let setter = scope.spawn(|| namespace.netns.run(set).unwrap());
+                let setter = scope.spawn(|| namespace.netns.run(set_routes).unwrap());
                 while !setter.is_finished() {
                     socket.send_to(&[1], local).unwrap();
                     socket.recv(&mut [0]).expect("the datagram arrives");

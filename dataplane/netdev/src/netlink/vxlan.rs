@@ -39,7 +39,7 @@ impl Netlink {
             InfoVxlan::Learning(false),
         ];
         let data = Some(InfoData::Vxlan(settings));
-        self.create("add VXLAN device", name, InfoKind::Vxlan, data, vec![])
+        self.create_link("add VXLAN device", name, InfoKind::Vxlan, data, vec![])
     }
 
     /// Creates a collect-metadata VXLAN device in `netns`, for all VNIs and peers. Once it is up,
@@ -63,7 +63,7 @@ impl Netlink {
             LinkAttribute::GroMaxSize(65_000),
         ];
         let data = Some(InfoData::Vxlan(settings));
-        self.create("add VXLAN device", name, InfoKind::Vxlan, data, attributes)
+        self.create_link("add VXLAN device", name, InfoKind::Vxlan, data, attributes)
     }
 
     /// Appends `host` to the remotes of a VXLAN device's FDB entry for `mac`. Without `mac`, it is
@@ -103,17 +103,17 @@ mod tests {
             for (name, number, local) in [("x4", 4097, "192.0.2.11"), ("x6", 257, "2001:db8::11")] {
                 let (vni, local): (_, IpAddr) = (Vni::new(number).unwrap(), local.parse().unwrap());
                 nl.add_vxlan(name, vni, local, 4789).unwrap();
-                let link = nl.existing(name);
+                let link = nl.expect_link(name);
                 assert_eq!(link.kind.as_deref(), Some("vxlan"));
                 let mac = MacAddr([2, 0x42, 10, 200, 1, 3]);
                 for mac in [Some(mac), None, None] {
                     nl.add_remote_station(link.index, mac, local).unwrap();
                 }
-                let duplicate = nl.add_vxlan("y", vni, local, 4789).unwrap_err();
-                assert!(duplicate.is(Errno::EXIST), "{duplicate}");
+                let exists_error = nl.add_vxlan("y", vni, local, 4789).unwrap_err();
+                assert!(exists_error.has_errno(Errno::EXIST), "{exists_error}");
             }
             nl.add_bridge("br0").unwrap();
-            let bridge = nl.existing("br0").index;
+            let bridge = nl.expect_link("br0").index;
             let host = "192.0.2.12".parse().unwrap();
             let error = nl.add_remote_station(bridge, None, host).unwrap_err();
             assert!(error.to_string().starts_with("cannot add an FDB entry to br0: "));

@@ -44,16 +44,16 @@ impl Netlink {
     /// # Errors
     /// `ENODEV` if there is no such device.
     pub fn xdp(&mut self, index: u32) -> Result<Option<AttachedProgram>, Error> {
-        self.query_link_message(index, None).map(attached)
+        self.query_link_message(index, None).map(parse_attached)
     }
 }
 
-fn attached(message: LinkMessage) -> Option<AttachedProgram> {
-    let nested = message.attributes.into_iter().find_map(|attribute| match attribute {
+fn parse_attached(message: LinkMessage) -> Option<AttachedProgram> {
+    let xdp_attrs = message.attributes.into_iter().find_map(|attribute| match attribute {
         LinkAttribute::Xdp(nested) => Some(nested),
         _ => None,
     })?;
-    nested.into_iter().find_map(|attribute| match attribute {
+    xdp_attrs.into_iter().find_map(|attribute| match attribute {
         LinkXdp::DrvProgId(program) => Some(AttachedProgram { program, mode: Mode::Driver }),
         LinkXdp::SkbProgId(program) => Some(AttachedProgram { program, mode: Mode::Skb }),
         LinkXdp::HwProgId(program) => Some(AttachedProgram { program, mode: Mode::Hardware }),

@@ -7,7 +7,7 @@ use aya::programs::xdp::XdpLink;
 use rustix::io::Errno;
 
 use super::device::program_info;
-use super::pins::LINK;
+use super::pins::LINK_PIN;
 use super::{Cause, Error, Mode, Program};
 use crate::netlink::xdp::AttachedProgram;
 
@@ -43,7 +43,7 @@ impl Program {
         let attached = match (self.device.attached_program()?, self.pinned_link()?) {
             (Some(current), Some((program, link))) if current.program == program => {
                 if mode.is_none_or(|mode| mode == current.mode) {
-                    Attached { mode: current.mode, adoption: self.adopt(current, link)? }
+                    Attached { mode: current.mode, adoption: self.adopt_link(current, link)? }
                 } else {
                     drop(link);
                     self.detach_link(program)?;
@@ -53,13 +53,13 @@ impl Program {
             (Some(current), _) => return Err(self.device.occupied_error(current)),
             (None, _) => {
                 // The device has no program, so any BPF link that is still pinned is stale.
-                self.pins.unpin(LINK)?;
+                self.pins.unpin(LINK_PIN)?;
                 self.attach_new(mode)?
             }
         };
         // The kernel keeps an attached program alive without a descriptor. Pinned maps that the program does not use are removed.
         self.loaded_program = None;
-        self.pins.unpin_maps_except(&self.maps)?;
+        self.pins.unpin_maps_except(&self.map_names)?;
         Ok(attached)
     }
 
@@ -79,13 +79,13 @@ impl Program {
     }
 
     fn detach_link(&mut self, program: u32) -> Result<(), Error> {
-        self.pins.unpin(LINK)?;
+        self.pins.unpin(LINK_PIN)?;
         self.device.wait_until_detached(program)
     }
 
     /// The pinned link, with its program ID.
     fn pinned_link(&self) -> Result<Option<(u32, FdLink)>, Error> {
-        let path = self.pins.file(LINK);
+        let path = self.pins.pin_path(LINK_PIN);
         if !path.exists() {
             return Ok(None);
         }
@@ -96,21 +96,21 @@ impl Program {
         open().map_err(self.device.refused("open the XDP link"))
     }
 
-    fn adopt(&mut self, running: AttachedProgram, link: FdLink) -> Result<Adoption, Error> {
-        let refused = self.device.refused("replace the XDP program");
+    fn adopt_link(&mut self, running: AttachedProgram, link: FdLink) -> Result<Adoption, Error> {
+        let to_error = self.device.refused("replace the XDP program");
         let replace = || -> Result<Adoption, Cause> {
             if self.has_same_code_and_maps(running.program)? {
                 return Ok(Adoption::Kept);
             }
-            self.xdp()?.attach_to_link(XdpLink::try_from(link)?)?;
+            self.loaded_xdp()?.attach_to_link(XdpLink::try_from(link)?)?;
             Ok(Adoption::Replaced)
         };
-        replace().map_err(refused)
+        replace().map_err(to_error)
     }
 
     /// Whether a running program has the same instructions and maps as the loaded one.
     fn has_same_code_and_maps(&mut self, program: u32) -> Result<bool, Cause> {
-        let new_info = self.xdp()?.info()?;
+        let new_info = self.loaded_xdp()?.info()?;
         let Some(old_info) = program_info(program) else { return Ok(false) };
         Ok(new_info.tag() == old_info.tag() && new_info.map_ids()? == old_info.map_ids()?)
     }
@@ -130,13 +130,13 @@ impl Program {
     }
 
     fn attach_in_mode(&mut self, mode: Mode) -> Result<(), Cause> {
-        let (index, path) = (self.device.index, self.pins.file(LINK));
+        let (index, path) = (self.device.index, self.pins.pin_path(LINK_PIN));
         let mode = match mode {
             Mode::Driver => XdpMode::Driver,
             Mode::Skb => XdpMode::Skb,
             Mode::Hardware => return Err(Errno::OPNOTSUPP.into()),
         };
-        let program = self.xdp()?;
+        let program = self.loaded_xdp()?;
         let id = program.attach_to_if_index(index, mode)?;
         // Pinning fails on kernels without BPF links for XDP. The link is then dropped, which detaches the program.
         FdLink::try_from(program.take_link(id)?)?.pin(path)?;

@@ -12,7 +12,7 @@ use crate::netlink::xdp::AttachedProgram;
 use crate::netns::Netns;
 
 /// How long the kernel may take to release a detached program.
-const DETACH_DEADLINE: Duration = Duration::from_secs(10);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the kernel has released a detached program. Spinning would delay the kernel's work.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
@@ -46,7 +46,7 @@ impl Device {
     /// Waits until a program is detached. The kernel releases it some time after its last pin and
     /// descriptor.
     pub(super) fn wait_until_detached(&self, program: u32) -> Result<(), Error> {
-        let deadline = Instant::now() + DETACH_DEADLINE;
+        let deadline = Instant::now() + DETACH_TIMEOUT;
         loop {
             match self.attached_program() {
                 Ok(Some(current)) if current.program == program => {}
@@ -76,6 +76,6 @@ impl Device {
 }
 
 /// The information about a program ID, if the program is still loaded.
-pub(super) fn program_info(number: u32) -> Option<ProgramInfo> {
-    loaded_programs().flatten().find(|info| info.id() == number)
+pub(super) fn program_info(program_id: u32) -> Option<ProgramInfo> {
+    loaded_programs().flatten().find(|info| info.id() == program_id)
 }

@@ -68,13 +68,13 @@ pub struct Cause(Box<dyn StdError + Send + Sync>);
 impl Cause {
     /// The errno in the chain, if a system call failed.
     pub fn errno(&self) -> Option<i32> {
-        self.chain().find_map(|error| match error.downcast_ref::<Errno>() {
+        self.error_chain().find_map(|error| match error.downcast_ref::<Errno>() {
             Some(errno) => Some(errno.raw_os_error()),
             None => error.downcast_ref::<io::Error>()?.raw_os_error(),
         })
     }
 
-    fn chain(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    fn error_chain(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
         let outermost: &(dyn StdError + 'static) = self.0.as_ref();
         std::iter::successors(Some(outermost), |&error| error.source())
     }
@@ -89,7 +89,7 @@ impl<E: StdError + Send + Sync + 'static> From<E> for Cause {
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut last_text = String::new();
-        for (depth, error) in self.chain().enumerate() {
+        for (depth, error) in self.error_chain().enumerate() {
             let text = error.to_string();
             // Skip an error whose text the enclosing error's message already ends with.
             if last_text.ends_with(&text) {

@@ -71,7 +71,7 @@ pub struct Counters {
 /// heddle's XDP program for one device. Dropping it does not detach it.
 pub struct Program {
     device: Device,
-    maps: Vec<String>,
+    map_names: Vec<String>,
     pins: pins::LockedDir,
     /// The loaded program, until it is attached.
     loaded_program: Option<Xdp>,
@@ -113,11 +113,11 @@ impl Program {
             let mut object = Object::open(bytes, Some(&pins.path))?;
             // `aya` can adopt a program that it has not loaded itself only through a bpffs pin.
             pins.unpin(name)?;
-            bpf::pin(object.load(name, &[])?.as_fd(), &pins.file(name))?;
-            let loaded_program = Xdp::from_pin(pins.file(name), XdpAttachType::Interface)?;
+            bpf::pin(object.load(name, &[])?.as_fd(), &pins.pin_path(name))?;
+            let loaded_program = Xdp::from_pin(pins.pin_path(name), XdpAttachType::Interface)?;
             pins.unpin(name)?;
             Ok(Self {
-                maps: object.maps.keys().cloned().collect(),
+                map_names: object.maps.keys().cloned().collect(),
                 loaded_program: Some(loaded_program),
                 sockets: take_map(&mut object, "sockets")?,
                 counters: take_map(&mut object, "counters")?,
@@ -132,7 +132,7 @@ impl Program {
 
     /// Whether an earlier heddle process's XDP program is still attached. It has no sockets, so it drops the frames that it matches.
     pub fn has_earlier(&self) -> bool {
-        self.pins.file(pins::LINK).exists()
+        self.pins.pin_path(pins::LINK_PIN).exists()
     }
 
     /// Replaces all rules. Frames that match both the old and the new rules are redirected
@@ -147,7 +147,7 @@ impl Program {
         let Some(tables) = &mut self.tables else {
             return Err(Error::TakesEverything { device: self.device.name.clone() });
         };
-        tables.set(&compiled).map_err(self.device.refused("change the XDP rules"))?;
+        tables.sync_to(&compiled).map_err(self.device.refused("change the XDP rules"))?;
         self.rules = rules;
         Ok(())
     }
@@ -215,7 +215,7 @@ impl Program {
         })
     }
 
-    fn xdp(&mut self) -> Result<&mut Xdp, Cause> {
+    fn loaded_xdp(&mut self) -> Result<&mut Xdp, Cause> {
         Ok(self.loaded_program.as_mut().ok_or(ProgramError::AlreadyAttached)?)
     }
 }

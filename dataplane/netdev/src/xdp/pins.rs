@@ -30,7 +30,7 @@ pub const PINNED_TABLES: &str = "/sys/fs/bpf/heddle-tables";
 pub const OURS: &str = "heddle";
 
 /// The file name of a device's pinned link.
-pub(super) const LINK: &str = "link";
+pub(super) const LINK_PIN: &str = "link";
 
 /// The file system type of a BPF file system (`linux/magic.h`, `BPF_FS_MAGIC`).
 const BPF_FS_MAGIC: u64 = 0xcafe_4a11;
@@ -134,8 +134,8 @@ impl Pins {
     /// Creates and locks a device's directory.
     pub(super) fn hold(&self, device: &Device) -> Result<LockedDir, Error> {
         let path = self.root.join(format!("{}@{}", device.index, device.netns_inode));
-        let in_use = || Error::InUse { device: device.name.clone(), path: path.clone() };
-        LockedDir::create(path.clone())?.ok_or_else(in_use)
+        let in_use_error = || Error::InUse { device: device.name.clone(), path: path.clone() };
+        LockedDir::create(path.clone())?.ok_or_else(in_use_error)
     }
 }
 
@@ -151,7 +151,7 @@ impl InheritedPins {
     pub fn hold(pins: &Pins, index: u32) -> Result<Option<Self>, Error> {
         let directory = pins.hold(&Device::look_up(index)?)?;
         // If the directory has no pinned link, dropping the lock removes the directory.
-        Ok(directory.file(LINK).exists().then_some(Self(directory)))
+        Ok(directory.pin_path(LINK_PIN).exists().then_some(Self(directory)))
     }
 
     /// Removes the program with its maps and pins. The kernel releases it some time later.
@@ -195,22 +195,22 @@ impl LockedDir {
         Ok(Some(Self { path, _lock: lock, is_removed: false }))
     }
 
-    pub(super) fn file(&self, name: &str) -> PathBuf {
+    pub(super) fn pin_path(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
     pub(super) fn unpin(&self, name: &str) -> Result<(), Error> {
-        let file = self.file(name);
-        match fs::remove_file(&file) {
+        let pin_path = self.pin_path(name);
+        match fs::remove_file(&pin_path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result.map_err(os_error("remove", &file)),
+            result => result.map_err(os_error("remove", &pin_path)),
         }
     }
 
     pub(super) fn unpin_maps_except(&self, maps: &[String]) -> Result<(), Error> {
         for entry in fs::read_dir(&self.path).map_err(os_error("list", &self.path))? {
             let name = entry.map_err(os_error("list", &self.path))?.file_name();
-            if name != LINK && !maps.iter().any(|map| name == **map) {
+            if name != LINK_PIN && !maps.iter().any(|map| name == **map) {
                 self.unpin(&name.to_string_lossy())?;
             }
         }
@@ -228,7 +228,7 @@ impl LockedDir {
 /// Removes the directory if it has no pinned BPF link, since the next process could not use its maps.
 impl Drop for LockedDir {
     fn drop(&mut self) {
-        if !self.is_removed && !self.file(LINK).exists() {
+        if !self.is_removed && !self.pin_path(LINK_PIN).exists() {
             // If the removal fails, a later `Pins::sweep` removes the directory.
             let _ = self.remove();
         }

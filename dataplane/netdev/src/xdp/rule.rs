@@ -137,7 +137,7 @@ pub enum BadRules {
 /// The rules, encoded as the keys and values of each BPF map in `dataplane/xdp/rules.c`.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(super) struct CompiledRules {
-    pub(super) kinds: u32,
+    pub(super) rule_kinds: u32,
     pub(super) macs: BTreeMap<[u8; 8], [u8; 4]>,
     pub(super) addresses: BTreeMap<[u8; 16], [u8; 12]>,
     pub(super) tunnels: BTreeMap<[u8; 24], [u8; 4]>,
@@ -174,7 +174,7 @@ struct Tunnel {
     address: [u8; 16],
     vni: U32,
     port: U16,
-    zero: [u8; 2],
+    padding: [u8; 2],
 }
 
 /// The map key of a bitmap of 2,048 ports (`struct block`).
@@ -183,8 +183,8 @@ struct Tunnel {
 struct PortBlock {
     address: [u8; 16],
     protocol: u8,
-    number: u8,
-    zero: [u8; 2],
+    block_index: u8,
+    padding: [u8; 2],
 }
 
 const BLOCK_PORTS: u16 = 2048;
@@ -192,7 +192,7 @@ const BLOCK_PORTS: u16 = 2048;
 impl CompiledRules {
     pub(super) fn new<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Self, BadRules> {
         let mut compiled = Self::default();
-        let mut locals = BTreeMap::<_, LocalAddress>::new();
+        let mut local_addresses = BTreeMap::<_, LocalAddress>::new();
         for rule in rules {
             match *rule {
                 Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
@@ -200,21 +200,21 @@ impl CompiledRules {
                     compiled.macs.insert([a, b, c, d, e, f, 0, 0], SET_MEMBER);
                 }
                 Rule::Ports { address, transport, ports } => {
-                    locals.entry(mapped(address)).or_default().services |= SERVICE_PORTS;
+                    local_addresses.entry(mapped(address)).or_default().services |= SERVICE_PORTS;
                     compiled.add_ports(address, transport, ports);
                 }
                 Rule::Vxlan { address, port, vni } => {
-                    locals.entry(mapped(address)).or_default().services |= SERVICE_TUNNELS;
+                    local_addresses.entry(mapped(address)).or_default().services |= SERVICE_TUNNELS;
                     compiled.add_tunnel(address, port, vni);
                 }
                 Rule::Esp { address, spis } => {
-                    locals.entry(mapped(address)).or_default().add_esp(address, spis)?
+                    local_addresses.entry(mapped(address)).or_default().add_esp(address, spis)?
                 }
-                Rule::Vlan(vid) => compiled.kinds = u32::from(vid.number()) << VLAN_SHIFT,
+                Rule::Vlan(vid) => compiled.rule_kinds = u32::from(vid.number()) << VLAN_SHIFT,
             }
         }
         compiled.addresses =
-            locals.into_iter().map(|(key, local)| (key, transmute!(local))).collect();
+            local_addresses.into_iter().map(|(key, local)| (key, transmute!(local))).collect();
         compiled.finish()
     }
 
@@ -224,9 +224,9 @@ impl CompiledRules {
         let tunnels = self.tunnels.keys().filter(|key| key[16..20] != ANY_VNI.to_be_bytes());
         check_limit("VXLAN tunnels", tunnels.count(), MAX_TUNNELS)?;
         check_limit("blocks of ports", self.ports.len(), MAX_BLOCKS)?;
-        let kind = |kind, used: bool| if used { kind } else { 0 };
-        self.kinds |= kind(KIND_MACS, !self.macs.is_empty())
-            | kind(KIND_ADDRESSES, !self.addresses.is_empty());
+        let flag_if = |kind, used: bool| if used { kind } else { 0 };
+        self.rule_kinds |= flag_if(KIND_MACS, !self.macs.is_empty())
+            | flag_if(KIND_ADDRESSES, !self.addresses.is_empty());
         Ok(self)
     }
 
@@ -234,7 +234,7 @@ impl CompiledRules {
         for vni in [vni.to_u32() << 8, ANY_VNI] {
             let (address, vni, port) = (mapped(address), U32::new(vni), U16::new(port));
             self.tunnels
-                .insert(transmute!(Tunnel { address, vni, port, zero: [0; 2] }), SET_MEMBER);
+                .insert(transmute!(Tunnel { address, vni, port, padding: [0; 2] }), SET_MEMBER);
         }
     }
 
@@ -247,14 +247,14 @@ impl CompiledRules {
                     Transport::Tcp => protocol::TCP,
                     Transport::Udp => protocol::UDP,
                 },
-                number: number.to_le_bytes()[0],
-                zero: [0; 2],
+                block_index: number.to_le_bytes()[0],
+                padding: [0; 2],
             };
-            let bits = self.ports.entry(transmute!(key)).or_insert([0; 256]);
+            let port_bitmap = self.ports.entry(transmute!(key)).or_insert([0; 256]);
             let base_port = number * BLOCK_PORTS;
             for port in first.max(base_port)..=last.min(base_port + (BLOCK_PORTS - 1)) {
                 let bit = port - base_port;
-                bits[usize::from(bit / 8)] |= 1 << (bit % 8);
+                port_bitmap[usize::from(bit / 8)] |= 1 << (bit % 8);
             }
         }
     }
@@ -272,8 +272,8 @@ impl LocalAddress {
     }
 }
 
-fn check_limit(what: &'static str, count: usize, most: usize) -> Result<(), BadRules> {
-    if count > most { Err(BadRules::TooMany { what, count, most }) } else { Ok(()) }
+fn check_limit(what: &'static str, count: usize, limit: usize) -> Result<(), BadRules> {
+    if count > limit { Err(BadRules::TooMany { what, count, most: limit }) } else { Ok(()) }
 }
 
 impl fmt::Display for PortRange {
@@ -313,7 +313,7 @@ mod tests {
         let ports = PortRange::new(2047, 4096).unwrap();
         let rule = Rule::Ports { address: LOCAL_ADDRESS, transport: Transport::Udp, ports };
         let compiled = CompiledRules::new([&rule]).unwrap();
-        assert_eq!(compiled.kinds, KIND_ADDRESSES);
+        assert_eq!(compiled.rule_kinds, KIND_ADDRESSES);
         let blocks: Vec<_> = compiled.ports.iter().collect();
         assert_eq!(blocks.len(), 3);
         assert_eq!(blocks[0].0[16..], [17, 0, 0, 0]);

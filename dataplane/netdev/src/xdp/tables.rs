@@ -9,7 +9,7 @@ use super::rule::CompiledRules;
 use crate::bpf::Object;
 
 pub(super) struct RuleMaps {
-    kinds: Array<MapData, u32>,
+    rule_kinds: Array<MapData, u32>,
     macs: CachedHashMap<8, 4>,
     addresses: CachedHashMap<16, 12>,
     tunnels: CachedHashMap<24, 4>,
@@ -20,23 +20,23 @@ impl RuleMaps {
     /// Takes the maps of a loaded object, including an earlier process's entries.
     pub(super) fn take(object: &mut Object) -> Result<Self, Cause> {
         Ok(Self {
-            kinds: take_map(object, "kinds")?,
-            macs: CachedHashMap::take(object, "stations")?,
-            addresses: CachedHashMap::take(object, "addresses")?,
-            tunnels: CachedHashMap::take(object, "tunnels")?,
-            ports: CachedHashMap::take(object, "ports")?,
+            rule_kinds: take_map(object, "kinds")?,
+            macs: CachedHashMap::from_object(object, "stations")?,
+            addresses: CachedHashMap::from_object(object, "addresses")?,
+            tunnels: CachedHashMap::from_object(object, "tunnels")?,
+            ports: CachedHashMap::from_object(object, "ports")?,
         })
     }
 
     /// Makes the maps equal to `desired`. New entries are added before old ones are removed, so
     /// frames that match both rule sets are always redirected; the maps have twice the capacity for
     /// that. Addresses are added last and removed first, since the other lookups depend on them.
-    pub(super) fn set(&mut self, desired: &CompiledRules) -> Result<(), Cause> {
-        self.macs.add(&desired.macs)?;
-        self.tunnels.add(&desired.tunnels)?;
-        self.ports.add(&desired.ports)?;
-        self.addresses.add(&desired.addresses)?;
-        self.kinds.set(0, desired.kinds, 0)?;
+    pub(super) fn sync_to(&mut self, desired: &CompiledRules) -> Result<(), Cause> {
+        self.macs.insert_changed(&desired.macs)?;
+        self.tunnels.insert_changed(&desired.tunnels)?;
+        self.ports.insert_changed(&desired.ports)?;
+        self.addresses.insert_changed(&desired.addresses)?;
+        self.rule_kinds.set(0, desired.rule_kinds, 0)?;
         self.addresses.retain(&desired.addresses)?;
         self.ports.retain(&desired.ports)?;
         self.tunnels.retain(&desired.tunnels)?;
@@ -51,13 +51,13 @@ struct CachedHashMap<const K: usize, const V: usize> {
 }
 
 impl<const K: usize, const V: usize> CachedHashMap<K, V> {
-    fn take(object: &mut Object, name: &str) -> Result<Self, Cause> {
+    fn from_object(object: &mut Object, name: &str) -> Result<Self, Cause> {
         let map: HashMap<MapData, _, _> = take_map(object, name)?;
         let entries = map.iter().collect::<Result<_, MapError>>()?;
         Ok(Self { map, entries })
     }
 
-    fn add(&mut self, desired: &BTreeMap<[u8; K], [u8; V]>) -> Result<(), Cause> {
+    fn insert_changed(&mut self, desired: &BTreeMap<[u8; K], [u8; V]>) -> Result<(), Cause> {
         for (key, value) in desired {
             if self.entries.get(key) != Some(value) {
                 self.map.insert(key, value, 0)?;

@@ -22,25 +22,25 @@ impl RoundKeys {
     #[target_feature(enable = "aes")]
     pub(super) fn expand(&mut self, key: &[u8]) {
         let words: &mut [u32; 60] = transmute_mut!(&mut self.keys);
-        let length = key.len() / 4;
-        self.rounds = length + 6;
+        let key_words = key.len() / 4;
+        self.rounds = key_words + 6;
         for (word, bytes) in words.iter_mut().zip(key.as_chunks().0) {
             *word = u32::from_le_bytes(*bytes);
         }
         let mut rcon = 1;
-        for i in length..4 * (self.rounds + 1) {
+        for i in key_words..4 * (self.rounds + 1) {
             let last_word = _mm_set1_epi32(words[i - 1].cast_signed());
             let [substituted, rotated, ..]: [u32; 4] =
                 transmute!(_mm_aeskeygenassist_si128::<0>(last_word));
-            let temp_word = match i % length {
+            let temp_word = match i % key_words {
                 0 => rotated ^ rcon,
-                4 if length > 6 => substituted,
+                4 if key_words > 6 => substituted,
                 _ => words[i - 1],
             };
-            if i % length == 0 {
+            if i % key_words == 0 {
                 rcon = (rcon << 1) ^ ((rcon >> 7) * 0x11b);
             }
-            words[i] = words[i - length] ^ temp_word;
+            words[i] = words[i - key_words] ^ temp_word;
         }
     }
 

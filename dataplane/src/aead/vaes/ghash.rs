@@ -20,7 +20,7 @@ pub(super) struct HashKeyPowers {
     /// The powers of the hash key H, from the highest down to H^1.
     powers: [__m128i; Self::H1_INDEX + 1],
     /// For Karatsuba multiplication: the XOR of each power's halves, in both halves.
-    sums: [__m128i; Self::H1_INDEX + 1],
+    karatsuba_keys: [__m128i; Self::H1_INDEX + 1],
 }
 
 impl HashKeyPowers {
@@ -28,13 +28,13 @@ impl HashKeyPowers {
     pub(super) const H1_INDEX: usize = 17;
 
     pub(super) const ZEROED: Self =
-        Self { powers: [ZERO; Self::H1_INDEX + 1], sums: [ZERO; Self::H1_INDEX + 1] };
+        Self { powers: [ZERO; Self::H1_INDEX + 1], karatsuba_keys: [ZERO; Self::H1_INDEX + 1] };
 
     /// Computes the powers of a byte-reversed hash key.
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    pub(super) fn fill(&mut self, hash_key: __m128i) {
-        fill(&mut self.powers, hash_key);
-        for (sum, power) in self.sums.iter_mut().zip(&self.powers) {
+    pub(super) fn precompute(&mut self, hash_key: __m128i) {
+        compute_powers(&mut self.powers, hash_key);
+        for (sum, power) in self.karatsuba_keys.iter_mut().zip(&self.powers) {
             *sum = _mm_xor_si128(*power, _mm_shuffle_epi32::<SWAP_HALVES>(*power));
         }
     }
@@ -48,7 +48,7 @@ impl HashKeyPowers {
 impl Drop for HashKeyPowers {
     fn drop(&mut self) {
         self.powers.zeroize();
-        self.sums.zeroize();
+        self.karatsuba_keys.zeroize();
     }
 }
 
@@ -68,10 +68,10 @@ impl Sum {
     #[target_feature(enable = "vaes,vpclmulqdq")]
     pub(super) fn add(&mut self, blocks: __m256i, table: &HashKeyPowers, indices: [usize; 2]) {
         let pair = |table: &[__m128i]| _mm256_set_m128i(table[indices[1]], table[indices[0]]);
-        let (powers, sums) = (pair(&table.powers), pair(&table.sums));
-        let halves = _mm256_xor_si256(blocks, _mm256_shuffle_epi32::<SWAP_HALVES>(blocks));
+        let (powers, sums) = (pair(&table.powers), pair(&table.karatsuba_keys));
+        let xored_halves = _mm256_xor_si256(blocks, _mm256_shuffle_epi32::<SWAP_HALVES>(blocks));
         let low = _mm256_clmulepi64_epi128::<0x00>(blocks, powers);
-        let middle = _mm256_clmulepi64_epi128::<0x00>(halves, sums);
+        let middle = _mm256_clmulepi64_epi128::<0x00>(xored_halves, sums);
         let high = _mm256_clmulepi64_epi128::<0x11>(blocks, powers);
         self.low = _mm256_xor_si256(self.low, low);
         self.middle = _mm256_xor_si256(self.middle, middle);
@@ -95,7 +95,7 @@ impl Sum {
 
 /// Writes the powers of a hash key whose bytes are in reverse order, the highest first.
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn fill(powers: &mut [__m128i], hash_key: __m128i) {
+fn compute_powers(powers: &mut [__m128i], hash_key: __m128i) {
     let hash_key: u128 = transmute!(hash_key);
     let carry = (hash_key.cast_signed() >> 127).cast_unsigned();
     let shifted_key = transmute!(hash_key << 1 ^ carry & (0xc2 << 120 | 1));

@@ -17,26 +17,26 @@ use crate::port::steering::{self, Layer};
 const FANOUT_TYPE: u32 = libc::PACKET_FANOUT_EBPF | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING;
 
 /// Makes the kernel choose an ID that no group of the namespace has.
-const UNIQUE_ID: u32 = libc::PACKET_FANOUT_FLAG_UNIQUEID;
+const UNIQUE_ID_FLAG: u32 = libc::PACKET_FANOUT_FLAG_UNIQUEID;
 
-const KIND_SHIFT: u32 = 16;
+const TYPE_SHIFT: u32 = 16;
 const ID_MASK: u32 = 0xffff;
 
 /// Makes a group of sockets that are bound to the same device, in their order.
 ///
 /// # Errors
 /// The kernel's error; before Linux 6.13 also when the device is down.
-pub(super) fn join(sockets: &[Socket]) -> Result<(), Errno> {
+pub(super) fn create_group(sockets: &[Socket]) -> Result<(), Errno> {
     let [first_socket, others @ ..] = sockets else { return Ok(()) };
-    set(first_socket, libc::PACKET_FANOUT, (FANOUT_TYPE | UNIQUE_ID) << KIND_SHIFT)?;
+    set_option(first_socket, libc::PACKET_FANOUT, (FANOUT_TYPE | UNIQUE_ID_FLAG) << TYPE_SHIFT)?;
     let id = packet_option(first_socket, libc::PACKET_FANOUT)?.cast_unsigned() & ID_MASK;
     for socket in others {
-        set(socket, libc::PACKET_FANOUT, FANOUT_TYPE << KIND_SHIFT | id)?;
+        set_option(socket, libc::PACKET_FANOUT, FANOUT_TYPE << TYPE_SHIFT | id)?;
     }
     let program = steering::load(Layer::Network)?;
     set_packet_option(first_socket, libc::PACKET_FANOUT_DATA, program.as_raw_fd())
 }
 
-fn set(socket: &Socket, option: c_int, value: u32) -> Result<(), Errno> {
+fn set_option(socket: &Socket, option: c_int, value: u32) -> Result<(), Errno> {
     set_packet_option(socket, option, value.cast_signed())
 }

@@ -6,7 +6,7 @@ use super::socket::Frames;
 
 /// A filter that accepts `frames`, and never outgoing ones. Sockets also set
 /// `PACKET_IGNORE_OUTGOING`, but fanout groups on older kernels ignore that.
-pub(super) const fn for_frames(frames: Frames) -> [sock_filter; 7] {
+pub(super) const fn frame_filter(frames: Frames) -> [sock_filter; 7] {
     // Whether unicast frames are rejected.
     let skips_unicast = matches!(frames, Frames::Groups) as u8;
     let rejected_type = match frames {
@@ -15,13 +15,13 @@ pub(super) const fn for_frames(frames: Frames) -> [sock_filter; 7] {
     };
     let snap_len = if matches!(frames, Frames::Nothing) { SNAP_NONE } else { SNAP_ALL };
     [
-        instruction(LOAD_WORD, 0, PACKET_TYPE),
+        instruction(LOAD_WORD, 0, PKTTYPE_OFFSET),
         sock_filter { code: JUMP_IF_EQUAL, jt: 4, jf: 0, k: libc::PACKET_OUTGOING as u32 },
         sock_filter { code: JUMP_IF_EQUAL, jt: 3, jf: 0, k: rejected_type as u32 },
         instruction(LOAD_BYTE, 0, 0),
         sock_filter { code: JUMP_IF_SET, jt: 0, jf: skips_unicast, k: GROUP_BIT },
-        instruction(RETURN, 0, snap_len),
-        instruction(RETURN, 0, SNAP_NONE),
+        instruction(BPF_RET_K, 0, snap_len),
+        instruction(BPF_RET_K, 0, SNAP_NONE),
     ]
 }
 
@@ -32,10 +32,10 @@ const LOAD_WORD: u16 = 0x20;
 const LOAD_BYTE: u16 = 0x30;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const JUMP_IF_SET: u16 = 0x45;
-const RETURN: u16 = 0x06;
+const BPF_RET_K: u16 = 0x06;
 
 /// The load offset of `skb->pkt_type` (`SKF_AD_OFF + SKF_AD_PKTTYPE`).
-const PACKET_TYPE: u32 = (-0x1000i32 + 4).cast_unsigned();
+const PKTTYPE_OFFSET: u32 = (-0x1000i32 + 4).cast_unsigned();
 
 /// Snap lengths, which reject or accept a frame.
 const SNAP_NONE: u32 = 0;

@@ -41,7 +41,7 @@ pub struct Queue {
     buffers: ReceiveBuffers,
     /// Frames received since the kernel's drop counter was last read.
     received_since_drop_check: usize,
-    link: LinkState,
+    link_state: LinkState,
     capabilities: Capabilities,
 }
 
@@ -64,13 +64,13 @@ impl Queue {
             socket,
             buffers,
             received_since_drop_check: 0,
-            link: LinkState::Up,
+            link_state: LinkState::Up,
             capabilities,
         }
     }
 
     /// Receives up to `limit` frames, and counts those that are dropped.
-    fn take(
+    fn receive_frames(
         &mut self,
         pool: &mut Pool,
         batch: &mut Vec<Packet>,
@@ -81,8 +81,8 @@ impl Queue {
         let count_drop = |reason| counters.count_lost(reason, 1);
         let counts = buffers.take(socket.as_fd(), *port, limit, pool, batch, count_drop)?;
         self.received_since_drop_check += counts.frames;
-        if self.link == LinkState::Down {
-            self.link = LinkState::Up;
+        if self.link_state == LinkState::Down {
+            self.link_state = LinkState::Up;
         }
         Ok(counts)
     }
@@ -104,13 +104,13 @@ impl Queue {
             }
             // The socket reports ENETDOWN once, ahead of frames that are still queued, so those must still be read.
             Errno::NETDOWN => {
-                self.link = LinkState::Draining;
+                self.link_state = LinkState::Draining;
                 ReceiveStatus::More
             }
-            _ if self.link == LinkState::Up => ReceiveStatus::Empty,
+            _ if self.link_state == LinkState::Up => ReceiveStatus::Empty,
             // The socket does not report a deletion, only that the device went down first, so check whether the device still exists.
             _ => {
-                self.link = LinkState::Down;
+                self.link_state = LinkState::Down;
                 if self.socket.is_there() { ReceiveStatus::Empty } else { ReceiveStatus::Gone }
             }
         }
@@ -126,10 +126,10 @@ impl Port for Queue {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        let frames = self.buffers.take_surplus(budget, batch);
+        let frames = self.buffers.take_excess(budget, batch);
         let (mut total, mut status) = (ReadCounts { frames, bytes: 0 }, ReceiveStatus::More);
         while total.frames < budget && total.bytes < BATCH_BYTES {
-            match self.take(pool, batch, budget - total.frames, counters) {
+            match self.receive_frames(pool, batch, budget - total.frames, counters) {
                 Ok(ReadCounts { frames, bytes }) => {
                     total =
                         ReadCounts { frames: total.frames + frames, bytes: total.bytes + bytes };
@@ -148,13 +148,13 @@ impl Port for Queue {
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         if self.socket.frames() == Frames::Groups {
-            return refuse_all(pool, packets);
+            return drop_all(pool, packets);
         }
-        let Self { socket, link, .. } = self;
+        let Self { socket, link_state, .. } = self;
         coalesce::transmit(pool, packets, |messages| {
             let result = system::send(socket.as_fd(), messages);
             if matches!(result, Err(Errno::NETDOWN | Errno::NXIO)) {
-                *link = LinkState::Draining;
+                *link_state = LinkState::Draining;
             }
             result
         })
@@ -173,18 +173,18 @@ impl Port for Queue {
     }
 
     fn leftover(&mut self, _: &mut Pool, batch: &mut Vec<Packet>, budget: usize, _: &PortCounters) {
-        self.buffers.take_surplus(budget, batch);
+        self.buffers.take_excess(budget, batch);
     }
 
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
         let mut surplus = Vec::new();
-        self.buffers.take_surplus(usize::MAX, &mut surplus);
+        self.buffers.take_excess(usize::MAX, &mut surplus);
         frames.extend(surplus.into_iter().map(Packet::into_frame));
     }
 }
 
 /// Drops all packets: a receive-only socket does not transmit.
-fn refuse_all(pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
+fn drop_all(pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
     let mut refused = Refused::default();
     for packet in packets.drain(..) {
         refused.failed(&packet);

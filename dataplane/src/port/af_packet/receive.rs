@@ -34,7 +34,7 @@ pub(super) struct ReceiveBuffers {
     /// The number of frames to request next.
     request_count: usize,
     /// Packets that exceeded the caller's budget, because a BIG TCP packet was split.
-    surplus: VecDeque<Packet>,
+    excess_packets: VecDeque<Packet>,
 }
 
 /// The result of one receive call.
@@ -47,15 +47,15 @@ pub(super) struct ReadCounts {
 
 impl ReceiveBuffers {
     pub(super) fn new() -> Self {
-        let surplus = VecDeque::with_capacity(MESSAGES * big_tcp::MAX_PARTS);
-        Self { pending: Vec::with_capacity(MESSAGES), request_count: 1, surplus }
+        let excess_packets = VecDeque::with_capacity(MESSAGES * big_tcp::MAX_PARTS);
+        Self { pending: Vec::with_capacity(MESSAGES), request_count: 1, excess_packets }
     }
 
     /// Appends up to `limit` packets that exceeded an earlier call's budget, and returns their
     /// number.
-    pub(super) fn take_surplus(&mut self, limit: usize, batch: &mut Vec<Packet>) -> usize {
-        let count = self.surplus.len().min(limit);
-        batch.extend(self.surplus.drain(..count));
+    pub(super) fn take_excess(&mut self, limit: usize, batch: &mut Vec<Packet>) -> usize {
+        let count = self.excess_packets.len().min(limit);
+        batch.extend(self.excess_packets.drain(..count));
         count
     }
 
@@ -77,14 +77,14 @@ impl ReceiveBuffers {
         let mut received = [Received::default(); MESSAGES];
         let (mut packets, mut bytes) = (0, 0);
         let result = BIG_TCP_BUFFER.with_borrow_mut(|big_buffer| {
-            let count = self.read(socket, big_buffer, &mut received)?;
+            let count = self.read_messages(socket, big_buffer, &mut received)?;
             let mut add = |packet: Result<Packet, Reason>| match packet {
                 Ok(packet) => {
                     (packets, bytes) = (packets + 1, bytes + packet.len());
                     if packets <= limit {
                         batch.push(packet)
                     } else {
-                        self.surplus.push_back(packet)
+                        self.excess_packets.push_back(packet)
                     }
                 }
                 Err(reason) => count_drop(reason),
@@ -99,7 +99,7 @@ impl ReceiveBuffers {
                     continue;
                 };
                 buffer.free(pool);
-                split(frame, offload, port, received, pool, &mut add);
+                split_big_tcp(frame, offload, port, received, pool, &mut add);
             }
             Ok(count)
         });
@@ -109,7 +109,7 @@ impl ReceiveBuffers {
         result.map(|frames| ReadCounts { frames: frames.max(packets), bytes })
     }
 
-    fn read(
+    fn read_messages(
         &mut self,
         socket: BorrowedFd<'_>,
         big_buffer: &mut [u8],
@@ -124,7 +124,7 @@ impl ReceiveBuffers {
         let buffers = self.pending.iter_mut().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
         for (vectors, (buffer, big_buffer)) in vectors.iter_mut().zip(buffers) {
             let rest = IoSliceMut::new(&mut big_buffer[buffer.capacity()..]);
-            let [small, run] = buffer.vectors();
+            let [small, run] = buffer.io_vectors();
             *vectors = [small, run, rest];
         }
         system::receive(socket, &mut vectors[..count], received)
@@ -133,7 +133,7 @@ impl ReceiveBuffers {
 
 /// Splits a BIG TCP packet, and passes the parts to `add`.
 #[cold]
-fn split(
+fn split_big_tcp(
     frame: &[u8],
     offload: Offload,
     port: PortId,

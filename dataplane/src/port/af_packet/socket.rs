@@ -84,7 +84,7 @@ pub struct SocketError {
 #[derive(Clone, Debug)]
 pub struct Socket {
     fd: Arc<OwnedFd>,
-    frames: Frames,
+    frame_filter: Frames,
 }
 
 /// Opens sockets on a device in the calling thread's namespace. None receives a frame before all
@@ -103,12 +103,12 @@ pub fn open_filtered(
     let sockets: Vec<Socket> =
         (0..options.sockets).map(|_| open_bound(index, options)).collect::<Result<_, _>>()?;
     if sockets.len() > 1 {
-        fanout::join(&sockets).map_err(to_error("PACKET_FANOUT"))?;
+        fanout::create_group(&sockets).map_err(to_error("PACKET_FANOUT"))?;
     }
     for socket in &sockets {
         match program {
             Some(program) => sockopt::attach_program(socket, program),
-            None => sockopt::attach_filter(socket, &filter::for_frames(options.frames)),
+            None => sockopt::attach_filter(socket, &filter::frame_filter(options.frames)),
         }
         .map_err(to_error("attach a filter"))?;
     }
@@ -117,18 +117,18 @@ pub fn open_filtered(
 
 impl Socket {
     /// Adopts a socket that another process has [opened](open) for these frames.
-    pub fn taken_over(fd: OwnedFd, frames: Frames) -> Self {
-        Self { fd: Arc::new(fd), frames }
+    pub fn taken_over(fd: OwnedFd, frame_filter: Frames) -> Self {
+        Self { fd: Arc::new(fd), frame_filter }
     }
 
     /// The frames that it receives.
     pub fn frames(&self) -> Frames {
-        self.frames
+        self.frame_filter
     }
 
     /// Whether the device still exists in this namespace, up or down.
     pub fn is_there(&self) -> bool {
-        system::device_of(self).is_ok_and(|index| index > 0)
+        system::bound_ifindex(self).is_ok_and(|index| index > 0)
     }
 }
 
@@ -145,7 +145,7 @@ fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     // With protocol zero, the socket receives nothing until it is bound.
     let fd = rustix::net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)
         .map_err(to_error("socket"))?;
-    let socket = Socket { fd: Arc::new(fd), frames: options.frames };
+    let socket = Socket { fd: Arc::new(fd), frame_filter: options.frames };
     enable_metadata(&socket).map_err(to_error("PACKET_VNET_HDR"))?;
     system::set_packet_option(&socket, libc::PACKET_IGNORE_OUTGOING, 1)
         .map_err(to_error("PACKET_IGNORE_OUTGOING"))?;

@@ -126,7 +126,7 @@ pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
 }
 
 /// The index of the device that the socket is bound to; -1 once that is gone.
-pub(super) fn device_of(socket: impl AsFd) -> Result<i32, Errno> {
+pub(super) fn bound_ifindex(socket: impl AsFd) -> Result<i32, Errno> {
     let mut address = zeroed_address();
     let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(&address));
     // SAFETY: the kernel writes at most `len` bytes of the address; both outlive the call.

@@ -35,7 +35,7 @@ pub enum ClaimError {
 #[derive(Debug)]
 pub struct Claim {
     program: Program,
-    driven: Driven,
+    xdp_modes: Driven,
     meters: Vec<Arc<Meter>>,
 }
 
@@ -73,14 +73,15 @@ impl Claim {
             program.insert_socket(number, socket.socket())?;
             ports.push(socket);
         }
-        let driven = Driven { program: mode, bytes: ports.first().map_or(Mode::Copy, AfXdp::mode) };
+        let xdp_modes =
+            Driven { program: mode, bytes: ports.first().map_or(Mode::Copy, AfXdp::mode) };
         let meters = ports.iter().map(|port| Arc::clone(port.meter())).collect();
-        Ok((Self { program, driven, meters }, ports))
+        Ok((Self { program, xdp_modes, meters }, ports))
     }
 
     /// The device's attach mode and copy mode.
     pub fn driven(&self) -> Driven {
-        self.driven
+        self.xdp_modes
     }
 
     /// Received frames that the kernel dropped because the socket was not read in time.

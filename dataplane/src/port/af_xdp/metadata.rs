@@ -13,10 +13,10 @@ const CHECKSUM_FLAG: u64 = 1 << 1;
 /// if the checksum is not partial or the request is impossible: the field must be in the frame's
 /// `first_len` bytes, or the kernel retries for ever.
 #[inline]
-pub(super) fn request(packet: &mut Packet, first_len: usize) -> bool {
+pub(super) fn request_checksum(packet: &mut Packet, first_len: usize) -> bool {
     let offload = packet.offload;
-    let field = usize::from(offload.csum_start) + usize::from(offload.csum_offset);
-    if offload.checksum != Checksum::Partial || field + 2 > first_len {
+    let field_offset = usize::from(offload.csum_start) + usize::from(offload.csum_offset);
+    if offload.checksum != Checksum::Partial || field_offset + 2 > first_len {
         return false;
     }
     let Some(header) = packet.data_behind(METADATA_LEN).and_then(|bytes| bytes.first_chunk_mut())
@@ -40,9 +40,9 @@ mod tests {
     fn checksum_request_is_written_into_the_headroom() {
         let mut pool = pool(1, 1);
         let mut packet = Packet::holding(&mut pool, PortId(0), &[7; 67]).unwrap();
-        assert!(!request(&mut packet, 67), "the checksum is not partial");
+        assert!(!request_checksum(&mut packet, 67), "the checksum is not partial");
         packet.offload = partial(34, 16);
-        assert!(!request(&mut packet, 51) && request(&mut packet, 52));
+        assert!(!request_checksum(&mut packet, 51) && request_checksum(&mut packet, 52));
         let bytes = packet.data_behind(METADATA_LEN).unwrap();
         let expected = [2u64.to_ne_bytes(), [34, 0, 16, 0, 0, 0, 0, 0], [0; 8]].concat();
         // The offsets are in the host's order.
@@ -52,7 +52,7 @@ mod tests {
         assert!(bytes[METADATA_LEN..].iter().all(|&byte| byte == 7));
         let headroom = u16::try_from(packet.headroom()).unwrap();
         packet.push_front(headroom - 23).unwrap();
-        assert!(!request(&mut packet, 67), "no room in front");
+        assert!(!request_checksum(&mut packet, 67), "no room in front");
         pool.give(packet.into_frame());
     }
 }

@@ -36,8 +36,8 @@ impl Statistics {
 #[derive(Debug)]
 pub struct Meter {
     source: Mutex<SocketState>,
-    pub(super) foreign: Counter,
-    pub(super) quarantined: Counter,
+    pub(super) unknown_addrs: Counter,
+    pub(super) unreclaimed: Counter,
 }
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ enum SocketState {
 impl Meter {
     pub(super) fn new(sockets: Arc<SocketPair>) -> Self {
         let source = Mutex::new(SocketState::Open(sockets));
-        Self { source, foreign: Counter::default(), quarantined: Counter::default() }
+        Self { source, unknown_addrs: Counter::default(), unreclaimed: Counter::default() }
     }
 
     /// The current statistics. While the port is open, this queries the kernel.
@@ -59,7 +59,7 @@ impl Meter {
             SocketState::Open(sockets) => query_statistics(sockets),
             SocketState::Closed(last) => *last,
         };
-        let (foreign, quarantined) = (self.foreign.read(), self.quarantined.read());
+        let (foreign, quarantined) = (self.unknown_addrs.read(), self.unreclaimed.read());
         Statistics { foreign, quarantined, ..stats }
     }
 
@@ -78,9 +78,9 @@ impl Meter {
 
     /// Saves the final statistics, and releases the sockets.
     pub(super) fn close(&self) {
-        let mut source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
-        if let SocketState::Open(sockets) = &*source {
-            *source = SocketState::Closed(query_statistics(sockets));
+        let mut socket_state = self.source.lock().unwrap_or_else(PoisonError::into_inner);
+        if let SocketState::Open(sockets) = &*socket_state {
+            *socket_state = SocketState::Closed(query_statistics(sockets));
         }
     }
 }

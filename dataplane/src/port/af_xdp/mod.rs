@@ -59,23 +59,23 @@ pub struct AfXdp {
     port: PortId,
     socket: Socket,
     layout: Layout,
-    ledger: Arc<Ledger>,
-    borrower: Borrower,
-    peer: Peer,
+    frame_owners: Arc<Ledger>,
+    owner_id: Borrower,
+    link_kind: Peer,
     sizes: RingSizes,
     /// The target number of frames on the fill ring.
-    depth: u32,
+    fill_target: u32,
     /// The number of frames that the kernel holds for receiving.
     fill_count: u32,
     /// Transmitted packets that have not completed.
-    in_flight: u32,
+    tx_in_flight: u32,
     /// A multi-buffer frame that is being reassembled.
     reassembly: Option<Reassembly>,
     /// Frames received since the kernel's drop counter was last read.
     received_since_drop_check: usize,
     /// The kernel's drop counter at the last read.
     kernel_drops: u64,
-    meter: Arc<Meter>,
+    stats_handle: Arc<Meter>,
     /// Whether a hot restart has handed the rings and their frames to another process.
     is_handed_off: bool,
 }
@@ -108,12 +108,12 @@ impl AfXdp {
 
     /// The target number of frames on the fill ring.
     pub fn depth(&self) -> u32 {
-        self.depth
+        self.fill_target
     }
 
     /// The handle to the kernel's statistics.
     pub fn meter(&self) -> &Arc<Meter> {
-        &self.meter
+        &self.stats_handle
     }
 
     /// Counts the frames that the kernel has dropped since the last call.
@@ -125,13 +125,13 @@ impl AfXdp {
     }
 
     /// Transmits pending descriptors and reclaims completions, for at most [`CLOSE_TIMEOUT`].
-    fn drain(&mut self, frames: &mut Vec<Frame>) {
+    fn drain_tx(&mut self, frames: &mut Vec<Frame>) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        let mut give = |frame| frames.push(frame);
+        let mut free_frame = |frame| frames.push(frame);
         loop {
-            self.kick(&mut 1, &mut give);
-            self.reclaim_completed(&mut give);
-            if self.in_flight == 0 || Instant::now() > deadline {
+            self.kick(&mut 1, &mut free_frame);
+            self.reclaim_completed(&mut free_frame);
+            if self.tx_in_flight == 0 || Instant::now() > deadline {
                 return;
             }
             std::thread::yield_now();
@@ -150,7 +150,7 @@ impl Port for AfXdp {
     ) -> ReceiveStatus {
         self.reclaim_completed(&mut |frame| pool.give(frame));
         let old_len = batch.len();
-        let has_frames = self.take(pool, batch, budget, counters);
+        let has_frames = self.receive_frames(pool, batch, budget, counters);
         self.refill(pool);
         self.received_since_drop_check += batch.len() - old_len;
         if self.received_since_drop_check >= DROP_POLL_FRAMES {
@@ -184,7 +184,7 @@ impl Port for AfXdp {
         _budget: usize,
         counters: &PortCounters,
     ) {
-        while self.reassembly.is_some() && self.take(pool, batch, 1, counters) {}
+        while self.reassembly.is_some() && self.receive_frames(pool, batch, 1, counters) {}
     }
 
     /// The receive socket, then the transmit socket.
@@ -195,14 +195,14 @@ impl Port for AfXdp {
     /// The socket's owner ID in the [`Ledger`], the fill ring's target depth, the receive and transmit ring sizes, and the UMEM layout.
     fn parameters(&self) -> Vec<u64> {
         let RingSizes { receive, transmit } = self.sizes;
-        let [depth, receive, transmit] = [self.depth, receive, transmit].map(u64::from);
-        vec![self.borrower.number(), depth, receive, transmit, self.layout.into()]
+        let [depth, receive, transmit] = [self.fill_target, receive, transmit].map(u64::from);
+        vec![self.owner_id.number(), depth, receive, transmit, self.layout.into()]
     }
 
     fn resume(&mut self, pool: &mut Pool, lent: &Lent) {
         self.is_handed_off = false;
         self.socket.resync();
-        [self.fill_count, self.in_flight] = lent.of(&self.borrower);
+        [self.fill_count, self.tx_in_flight] = lent.of(&self.owner_id);
         // Transmits descriptors that the previous process left in the ring.
         self.kick(&mut { MAX_WAKEUPS }, &mut |frame| pool.give(frame));
     }
@@ -219,31 +219,31 @@ impl Port for AfXdp {
     /// until [`AfXdp::reclaim`]. A queue that another process still has is left untouched.
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
         if self.is_handed_off {
-            self.meter.close();
+            self.stats_handle.close();
             return;
         }
-        self.drain(frames);
-        frames.extend(self.reassembly.take().and_then(Reassembly::abandon));
+        self.drain_tx(frames);
+        frames.extend(self.reassembly.take().and_then(Reassembly::into_frame));
         let is_copy_mode = self.mode() == Mode::Copy;
         if is_copy_mode {
             self.reclaim_unsent(frames);
         }
-        let Self { socket, ledger, mut borrower, meter, peer, .. } = *self;
-        meter.close();
+        let Self { socket, frame_owners, mut owner_id, stats_handle, link_kind, .. } = *self;
+        stats_handle.close();
         drop(socket);
         if is_copy_mode {
-            ledger.reclaim_all(&mut borrower, Purpose::Fill, |frame| frames.push(frame));
+            frame_owners.reclaim_all(&mut owner_id, Purpose::Fill, |frame| frames.push(frame));
         }
-        if is_copy_mode && peer == Peer::Veth {
-            ledger.reclaim_all(&mut borrower, Purpose::Transmit, |frame| frames.push(frame));
+        if is_copy_mode && link_kind == Peer::Veth {
+            frame_owners.reclaim_all(&mut owner_id, Purpose::Transmit, |frame| frames.push(frame));
         }
         let lent_counts =
-            [Purpose::Fill, Purpose::Transmit].map(|purpose| ledger.lent(&borrower, purpose));
-        meter.quarantined.add(lent_counts.iter().sum::<usize>() as u64);
+            [Purpose::Fill, Purpose::Transmit].map(|purpose| frame_owners.lent(&owner_id, purpose));
+        stats_handle.unreclaimed.add(lent_counts.iter().sum::<usize>() as u64);
     }
 }
 
 /// Whether an error means that the device is gone, which unbinds its sockets permanently.
-fn is_gone(error: Errno) -> bool {
+fn is_device_gone(error: Errno) -> bool {
     matches!(error, Errno::NXIO | Errno::NODEV | Errno::BADF)
 }

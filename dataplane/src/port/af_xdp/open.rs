@@ -18,8 +18,8 @@ impl AfXdp {
     /// Opens a port in copy mode, which every device supports, on the shared UMEM. Call it in the
     /// device's namespace, with the XDP program attached.
     pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
-        let memory = UmemBinding::Shared(umem.anchor());
-        let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
+        let umem_binding = UmemBinding::Shared(umem.anchor());
+        let socket = Socket::bind(settings.queue, RingSizes::of(settings), umem_binding)?;
         Ok(Self::from_socket(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
     }
 
@@ -52,17 +52,17 @@ impl AfXdp {
         binding: Binding,
     ) -> Result<Self, Error> {
         let layout = Layout { multi_buffer: binding.multi_buffer, ..Layout::NATIVE };
-        let memory = UmemBinding::Own(layout.registration(ledger), binding.flags());
-        let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
+        let umem_binding = UmemBinding::Own(layout.registration(ledger), binding.flags());
+        let socket = Socket::bind(settings.queue, RingSizes::of(settings), umem_binding)?;
         Ok(Self::from_socket(socket, layout, Arc::clone(ledger), settings))
     }
 
     /// Opens a port on another queue of the same device, sharing this port's UMEM registration and bind flags. Call it
     /// like [`AfXdp::open`].
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
-        let memory = UmemBinding::Shared(self.socket());
-        let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
-        Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.ledger), settings))
+        let umem_binding = UmemBinding::Shared(self.socket());
+        let socket = Socket::bind(settings.queue, RingSizes::of(settings), umem_binding)?;
+        Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.frame_owners), settings))
     }
 
     /// Tests whether the driver accepts a zero-copy socket on a queue, for kernels before 6.3, which do not report that.
@@ -87,14 +87,14 @@ impl AfXdp {
         let sockets = <[OwnedFd; 2]>::try_from(files).ok().zip(parameters.try_into().ok());
         let ([receive, send], [borrower, frames, rx_size, tx_size, layout]): (_, [u64; 5]) =
             sockets.ok_or(to_error(Errno::INVAL))?;
-        let number = |word| u32::try_from(word).map_err(|_| to_error(Errno::INVAL));
-        let settings = Settings { frames: number(frames)?, ..settings };
-        let sizes = RingSizes { receive: number(rx_size)?, transmit: number(tx_size)? };
+        let to_u32 = |word| u32::try_from(word).map_err(|_| to_error(Errno::INVAL));
+        let settings = Settings { frames: to_u32(frames)?, ..settings };
+        let sizes = RingSizes { receive: to_u32(rx_size)?, transmit: to_u32(tx_size)? };
         let socket = Socket::take_over(SocketPair { receive, send }, sizes).map_err(to_error)?;
         let kernel_drops = meter::receive_statistics(&socket.sockets).lost();
         let port = Self::from_socket(socket, Layout::from(layout), Arc::clone(ledger), settings);
-        let borrower = ledger.borrower_again(borrower);
-        Ok(Self { borrower, sizes, kernel_drops, is_handed_off: true, ..port })
+        let owner_id = ledger.borrower_again(borrower);
+        Ok(Self { owner_id, sizes, kernel_drops, is_handed_off: true, ..port })
     }
 
     /// Reclaims the UMEM frames of another process's closed queues, given their [parameters](crate::port::Port::parameters).
@@ -121,25 +121,25 @@ impl AfXdp {
     fn from_socket(
         socket: Socket,
         layout: Layout,
-        ledger: Arc<Ledger>,
+        frame_owners: Arc<Ledger>,
         settings: Settings,
     ) -> Self {
-        let meter = Arc::new(Meter::new(Arc::clone(&socket.sockets)));
+        let stats_handle = Arc::new(Meter::new(Arc::clone(&socket.sockets)));
         Self {
             port: settings.port,
             socket,
             layout,
-            borrower: ledger.borrower(),
-            ledger,
-            peer: settings.peer,
+            owner_id: frame_owners.borrower(),
+            frame_owners,
+            link_kind: settings.peer,
             sizes: RingSizes::of(settings),
-            depth: settings.frames.clamp(1, MAX_FILL_FRAMES),
+            fill_target: settings.frames.clamp(1, MAX_FILL_FRAMES),
             fill_count: 0,
-            in_flight: 0,
+            tx_in_flight: 0,
             reassembly: None,
             received_since_drop_check: 0,
             kernel_drops: 0,
-            meter,
+            stats_handle,
             is_handed_off: false,
         }
     }

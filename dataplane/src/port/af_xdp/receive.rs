@@ -4,7 +4,7 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
 use super::ring::{Descriptor, DescriptorFields};
-use super::{AfXdp, is_gone};
+use super::{AfXdp, is_device_gone};
 use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
 use crate::memory::{Frame, Packet, Pool, Purpose, Return, SMALL_BYTES, Size, TAILROOM};
@@ -30,7 +30,7 @@ pub(super) enum Reassembly {
 
 impl AfXdp {
     /// Receives up to `budget` descriptors. Returns whether there were any.
-    pub(super) fn take(
+    pub(super) fn receive_frames(
         &mut self,
         pool: &mut Pool,
         batch: &mut Vec<Packet>,
@@ -38,7 +38,7 @@ impl AfXdp {
         counters: &PortCounters,
     ) -> bool {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
-        let count = self.socket.rx.ready(budget).min(budget);
+        let count = self.socket.rx.ready_slots(budget).min(budget);
         for _ in 0..count {
             let buffer = self.socket.rx.pop(Descriptor::load);
             let Some(packet) = self.reclaim_packet(buffer, pool) else { continue };
@@ -58,12 +58,12 @@ impl AfXdp {
 
     /// Tops up the fill ring to its target depth.
     pub(super) fn refill(&mut self, pool: &mut Pool) {
-        let missing = self.depth.saturating_sub(self.fill_count);
-        let missing = missing.min(self.socket.fill.free(missing));
-        let mut lent = 0;
-        while lent < missing {
+        let fill_deficit = self.fill_target.saturating_sub(self.fill_count);
+        let fill_deficit = fill_deficit.min(self.socket.fill.free_slots(fill_deficit));
+        let mut filled_count = 0;
+        while filled_count < fill_deficit {
             let Some(frame) = pool.take(Size::Small) else { break };
-            match self.ledger.lend(frame, &mut self.borrower, Purpose::Fill, 1) {
+            match self.frame_owners.lend(frame, &mut self.owner_id, Purpose::Fill, 1) {
                 Ok(offset) => {
                     self.socket.fill.push(|slot| slot.store(offset as u64, Ordering::Relaxed))
                 }
@@ -74,10 +74,10 @@ impl AfXdp {
                     break;
                 }
             }
-            lent += 1;
+            filled_count += 1;
         }
-        if lent > 0 {
-            self.fill_count += lent;
+        if filled_count > 0 {
+            self.fill_count += filled_count;
             self.socket.fill.publish();
         }
     }
@@ -87,7 +87,7 @@ impl AfXdp {
     pub(super) fn poll_status(&mut self) -> ReceiveStatus {
         let mut empty_buffer = [0; 0];
         match rustix::net::recv(self.socket(), &mut empty_buffer, RecvFlags::DONTWAIT) {
-            Err(error) if is_gone(error) => ReceiveStatus::Gone,
+            Err(error) if is_device_gone(error) => ReceiveStatus::Gone,
             Err(Errno::INTR) => ReceiveStatus::More,
             // Any other result counts as an empty queue, including a device that is down, since it may come up again.
             _ => ReceiveStatus::Empty,
@@ -101,7 +101,7 @@ impl AfXdp {
             (buffer.address & ((1 << OFFSET_SHIFT) - 1)) + (buffer.address >> OFFSET_SHIFT);
         let (offset, length) =
             (usize::try_from(offset).ok()?, usize::try_from(buffer.length).ok()?);
-        match self.ledger.reclaim(&mut self.borrower, Purpose::Fill, offset) {
+        match self.frame_owners.reclaim(&mut self.owner_id, Purpose::Fill, offset) {
             Return::Frame(frame) => {
                 self.fill_count -= 1;
                 match Packet::received(frame, self.port, offset % SMALL_BYTES, length) {
@@ -111,7 +111,7 @@ impl AfXdp {
             }
             Return::Part | Return::Foreign => {}
         }
-        self.meter.foreign.add(1);
+        self.stats_handle.unknown_addrs.add(1);
         None
     }
 
@@ -167,7 +167,7 @@ impl Reassembly {
     }
 
     /// Ends the reassembly, and returns its frame.
-    pub(super) fn abandon(self) -> Option<Frame> {
+    pub(super) fn into_frame(self) -> Option<Frame> {
         match self {
             Self::Partial(packet) => Some(packet.into_frame()),
             Self::Lost(_) => None,

@@ -89,60 +89,60 @@ pub(super) trait RingMemory {
 /// The producer side of a ring. heddle produces on the fill and transmit rings.
 #[derive(Debug)]
 pub(super) struct Producer<B> {
-    backing: B,
+    memory: B,
     /// The next index to write, not yet published.
     next: u32,
     /// The end of the writable range: the consumer's cached index plus the size.
-    limit: u32,
+    write_limit: u32,
 }
 
 impl<B: RingMemory> Producer<B> {
-    pub(super) fn new(backing: B) -> Self {
-        let limit = backing.ring().size();
-        Self { backing, next: 0, limit }
+    pub(super) fn new(memory: B) -> Self {
+        let write_limit = memory.ring().size();
+        Self { memory, next: 0, write_limit }
     }
 
     /// Reloads this side's index after another process has used the ring.
     pub(super) fn resync(&mut self) {
-        self.next = self.backing.ring().producer.load(Ordering::Acquire);
-        self.limit = self.next;
+        self.next = self.memory.ring().producer.load(Ordering::Acquire);
+        self.write_limit = self.next;
     }
 
     /// The number of free slots. Reloads the consumer's index only if fewer than `needed` are
     /// known.
     #[inline(always)]
-    pub(super) fn free(&mut self, needed: u32) -> u32 {
-        let cached = self.limit.wrapping_sub(self.next);
-        if cached >= needed { cached } else { self.reload() }
+    pub(super) fn free_slots(&mut self, needed: u32) -> u32 {
+        let cached_free = self.write_limit.wrapping_sub(self.next);
+        if cached_free >= needed { cached_free } else { self.reload_free() }
     }
 
     #[inline(never)]
-    fn reload(&mut self) -> u32 {
-        let ring = self.backing.ring();
+    fn reload_free(&mut self) -> u32 {
+        let ring = self.memory.ring();
         let used = self.next.wrapping_sub(ring.consumer.load(Ordering::Acquire));
         let free = ring.size().saturating_sub(used);
-        self.limit = self.next.wrapping_add(free);
+        self.write_limit = self.next.wrapping_add(free);
         free
     }
 
-    /// Writes the next slot, which [`Producer::free`] must have reported as free.
+    /// Writes the next slot, which [`Producer::free_slots`] must have reported as free.
     #[inline(always)]
     pub(super) fn push(&mut self, write: impl FnOnce(&B::Slot)) {
-        debug_assert!(self.limit != self.next, "no slot is free");
-        write(self.backing.ring().slot(self.next));
+        debug_assert!(self.write_limit != self.next, "no slot is free");
+        write(self.memory.ring().slot(self.next));
         self.next = self.next.wrapping_add(1);
     }
 
     /// Hands the slots that were written to the consumer.
     #[inline(always)]
     pub(super) fn publish(&mut self) {
-        self.backing.ring().producer.store(self.next, Ordering::Release);
+        self.memory.ring().producer.store(self.next, Ordering::Release);
     }
 
     /// How many published slots the consumer has not taken.
     #[inline(always)]
     pub(super) fn waiting(&self) -> u32 {
-        let ring = self.backing.ring();
+        let ring = self.memory.ring();
         let used = self.next.wrapping_sub(ring.consumer.load(Ordering::Acquire));
         used.min(ring.size())
     }
@@ -150,7 +150,7 @@ impl<B: RingMemory> Producer<B> {
     /// Reads the published slots that the consumer has not taken. Valid only while the consumer is
     /// stopped.
     pub(super) fn unconsumed<R>(&self, read: impl Fn(&B::Slot) -> R) -> Vec<R> {
-        let ring = self.backing.ring();
+        let ring = self.memory.ring();
         let waiting = self.waiting();
         (1..=waiting).rev().map(|back| read(ring.slot(self.next.wrapping_sub(back)))).collect()
     }
@@ -158,14 +158,14 @@ impl<B: RingMemory> Producer<B> {
     /// Whether the kernel needs a system call to see published slots.
     #[inline(always)]
     pub(super) fn needs_wakeup(&self) -> bool {
-        self.backing.ring().flags.load(Ordering::Relaxed) & NEED_WAKEUP != 0
+        self.memory.ring().flags.load(Ordering::Relaxed) & NEED_WAKEUP != 0
     }
 }
 
 /// The consumer side of a ring. heddle consumes the receive and completion rings.
 #[derive(Debug)]
 pub(super) struct Consumer<B> {
-    backing: B,
+    memory: B,
     /// The next index to read, not yet released.
     next: u32,
     /// The end of the readable range: the producer's cached index.
@@ -173,37 +173,37 @@ pub(super) struct Consumer<B> {
 }
 
 impl<B: RingMemory> Consumer<B> {
-    pub(super) fn new(backing: B) -> Self {
-        Self { backing, next: 0, limit: 0 }
+    pub(super) fn new(memory: B) -> Self {
+        Self { memory, next: 0, limit: 0 }
     }
 
     /// Reloads this side's index after another process has used the ring.
     pub(super) fn resync(&mut self) {
-        self.next = self.backing.ring().consumer.load(Ordering::Acquire);
+        self.next = self.memory.ring().consumer.load(Ordering::Acquire);
         self.limit = self.next;
     }
 
     /// The number of readable slots. Reloads the producer's index only if fewer than `needed` are
     /// known.
     #[inline(always)]
-    pub(super) fn ready(&mut self, needed: u32) -> u32 {
-        let cached = self.limit.wrapping_sub(self.next);
-        if cached >= needed { cached } else { self.reload() }
+    pub(super) fn ready_slots(&mut self, needed: u32) -> u32 {
+        let cached_ready = self.limit.wrapping_sub(self.next);
+        if cached_ready >= needed { cached_ready } else { self.reload_ready() }
     }
 
     #[inline(always)]
-    fn reload(&mut self) -> u32 {
-        let ring = self.backing.ring();
+    fn reload_ready(&mut self) -> u32 {
+        let ring = self.memory.ring();
         let ready = ring.producer.load(Ordering::Acquire).wrapping_sub(self.next).min(ring.size());
         self.limit = self.next.wrapping_add(ready);
         ready
     }
 
-    /// Reads the next slot, which [`Consumer::ready`] must have reported as readable.
+    /// Reads the next slot, which [`Consumer::ready_slots`] must have reported as readable.
     #[inline(always)]
     pub(super) fn pop<R>(&mut self, read: impl FnOnce(&B::Slot) -> R) -> R {
         debug_assert!(self.limit != self.next, "no slot is ready");
-        let value = read(self.backing.ring().slot(self.next));
+        let value = read(self.memory.ring().slot(self.next));
         self.next = self.next.wrapping_add(1);
         value
     }
@@ -211,7 +211,7 @@ impl<B: RingMemory> Consumer<B> {
     /// Hands the slots that were read back to the producer.
     #[inline(always)]
     pub(super) fn release(&mut self) {
-        self.backing.ring().consumer.store(self.next, Ordering::Release);
+        self.memory.ring().consumer.store(self.next, Ordering::Release);
     }
 }
 
@@ -235,8 +235,8 @@ mod heap {
             let heap = Self::new(size);
             heap.ring().producer.store(index, Ordering::Relaxed);
             heap.ring().consumer.store(index, Ordering::Relaxed);
-            let producer = Producer { backing: heap.clone(), next: index, limit: index };
-            (producer, Consumer { backing: heap, next: index, limit: index })
+            let producer = Producer { memory: heap.clone(), next: index, write_limit: index };
+            (producer, Consumer { memory: heap, next: index, limit: index })
         }
     }
 
@@ -268,14 +268,14 @@ mod tests {
             let (mut producer, mut consumer) = HeapRing::starting_at(64, start);
             let (mut written, mut read) = (0u64, 0u64);
             for (to_push, to_pop) in bursts {
-                let to_push = to_push.min(producer.free(to_push));
+                let to_push = to_push.min(producer.free_slots(to_push));
                 for _ in 0..to_push {
                     producer.push(|slot| slot.store(written, Ordering::Relaxed));
                     written += 1;
                 }
                 producer.publish();
                 prop_assert_eq!(u64::from(producer.waiting()), written - read);
-                let to_pop = to_pop.min(consumer.ready(to_pop));
+                let to_pop = to_pop.min(consumer.ready_slots(to_pop));
                 for _ in 0..to_pop {
                     prop_assert_eq!(consumer.pop(|slot| slot.load(Ordering::Relaxed)), read);
                     read += 1;
@@ -291,22 +291,22 @@ mod tests {
         ) {
             let (mut producer, mut consumer) = HeapRing::starting_at(64, start);
             let read = read.min(written);
-            prop_assert!(producer.free(64) == 64);
+            prop_assert!(producer.free_slots(64) == 64);
             (0..written).for_each(|n| producer.push(|slot| slot.store(n, Ordering::Relaxed)));
             producer.publish();
-            prop_assert!(u64::from(consumer.ready(64)) == written);
+            prop_assert!(u64::from(consumer.ready_slots(64)) == written);
             (0..read).for_each(|_| consumer.pop(|_| ()));
             consumer.release();
-            let mut sides = (Producer::new(producer.backing), Consumer::new(consumer.backing));
+            let mut sides = (Producer::new(producer.memory), Consumer::new(consumer.memory));
             sides.0.resync();
             sides.1.resync();
-            let extra = extra.min(sides.0.free(64).into());
-            prop_assert!(extra + written - read <= 64);
-            (written..written + extra)
+            let extra_count = extra.min(sides.0.free_slots(64).into());
+            prop_assert!(extra_count + written - read <= 64);
+            (written..written + extra_count)
                 .for_each(|n| sides.0.push(|slot| slot.store(n, Ordering::Relaxed)));
             sides.0.publish();
-            prop_assert_eq!(u64::from(sides.1.ready(65)), extra + written - read);
-            for n in read..written + extra {
+            prop_assert_eq!(u64::from(sides.1.ready_slots(65)), extra_count + written - read);
+            for n in read..written + extra_count {
                 prop_assert_eq!(sides.1.pop(|slot| slot.load(Ordering::Relaxed)), n);
             }
         }
@@ -317,24 +317,24 @@ mod tests {
             let mut producer = Producer::new(heap.clone());
             let mut consumer = Consumer::new(heap.clone());
             heap.ring().consumer.store(corrupt_index, Ordering::Relaxed);
-            prop_assert!(producer.free(65) <= 64 && producer.waiting() <= 64);
+            prop_assert!(producer.free_slots(65) <= 64 && producer.waiting() <= 64);
             heap.ring().producer.store(corrupt_index, Ordering::Relaxed);
-            prop_assert!(consumer.ready(65) <= 64);
+            prop_assert!(consumer.ready_slots(65) <= 64);
         }
     }
 
     #[test]
     fn slots_become_visible_only_after_publish_and_release() {
         let (mut producer, mut consumer) = HeapRing::starting_at(8, u32::MAX);
-        assert_eq!((producer.free(1), consumer.ready(1)), (8, 0));
+        assert_eq!((producer.free_slots(1), consumer.ready_slots(1)), (8, 0));
         (0..8).for_each(|n| producer.push(|slot| slot.store(n, Ordering::Relaxed)));
-        assert_eq!((producer.free(1), consumer.ready(1)), (0, 0), "not published yet");
+        assert_eq!((producer.free_slots(1), consumer.ready_slots(1)), (0, 0), "not published yet");
         producer.publish();
-        assert_eq!((producer.free(1), consumer.ready(1)), (0, 8));
+        assert_eq!((producer.free_slots(1), consumer.ready_slots(1)), (0, 8));
         consumer.pop(|_| ());
-        assert_eq!(producer.free(1), 0, "not released yet");
+        assert_eq!(producer.free_slots(1), 0, "not released yet");
         consumer.release();
-        assert_eq!((producer.free(1), producer.waiting()), (1, 7));
+        assert_eq!((producer.free_slots(1), producer.waiting()), (1, 7));
     }
 
     #[test]
@@ -358,10 +358,10 @@ mod loom_tests {
     fn loom_consumer_reads_ring_entries_in_order() {
         loom::model(|| {
             let (mut producer, mut consumer) = HeapRing::starting_at(2, u32::MAX);
-            let other = loom::thread::spawn(move || {
+            let producer_thread = loom::thread::spawn(move || {
                 let mut value = 1;
                 while value <= 3 {
-                    if producer.free(1) == 0 {
+                    if producer.free_slots(1) == 0 {
                         loom::thread::yield_now();
                         continue;
                     }
@@ -372,7 +372,7 @@ mod loom_tests {
             });
             let mut expected = 1;
             while expected <= 3 {
-                if consumer.ready(1) == 0 {
+                if consumer.ready_slots(1) == 0 {
                     loom::thread::yield_now();
                     continue;
                 }
@@ -380,7 +380,7 @@ mod loom_tests {
                 consumer.release();
                 expected += 1;
             }
-            other.join().unwrap();
+            producer_thread.join().unwrap();
         });
     }
 }

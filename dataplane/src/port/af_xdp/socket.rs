@@ -93,13 +93,13 @@ impl Socket {
         bind(receive.as_fd(), queue, memory).map_err(to_error("bind"))?;
         let memory = UmemBinding::Shared(receive.as_fd());
         bind(send.as_fd(), queue, memory).map_err(to_error("bind to send"))?;
-        socket.with_options().map_err(to_error("XDP_OPTIONS"))
+        socket.set_options().map_err(to_error("XDP_OPTIONS"))
     }
 
     /// Adopts another process's sockets with these ring sizes. Call [`Socket::resync`] before
     /// using them.
     pub(super) fn take_over(sockets: SocketPair, sizes: RingSizes) -> Result<Self, Errno> {
-        Self::map(sockets, sizes)?.read_mode()
+        Self::map(sockets, sizes)?.detect_zero_copy()
     }
 
     /// Reloads the ring indices after another process has used the rings.
@@ -126,7 +126,7 @@ impl Socket {
     }
 
     /// Sets the optional socket options, and reads the copy mode.
-    fn with_options(self) -> Result<Self, Errno> {
+    fn set_options(self) -> Result<Self, Errno> {
         // Older kernels lack the option, and use 32.
         //
         // SAFETY: the value holds no address.
@@ -134,10 +134,10 @@ impl Socket {
             unsafe { set(&self.sockets.send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
         // Without `CAP_NET_ADMIN` the send buffer keeps its default size, so large batches need more send calls.
         let _ = sockopt::set_socket_send_buffer_size_force(&self.sockets.send, SEND_BUFFER_BYTES);
-        self.read_mode()
+        self.detect_zero_copy()
     }
 
-    fn read_mode(mut self) -> Result<Self, Errno> {
+    fn detect_zero_copy(mut self) -> Result<Self, Errno> {
         let options = sockopt::xdp_options(&self.sockets.receive)?;
         self.zero_copy = options.contains(XdpOptionsFlags::XDP_OPTIONS_ZEROCOPY);
         Ok(self)
@@ -187,10 +187,10 @@ fn bind(fd: BorrowedFd<'_>, queue: Queue, memory: UmemBinding<'_>) -> Result<(),
 #[derive(Debug)]
 pub(super) struct Mapping<T> {
     base: NonNull<u8>,
-    bytes: usize,
+    mapped_len: usize,
     offsets: Offsets,
     slots: usize,
-    slot: PhantomData<T>,
+    slot_type: PhantomData<T>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -231,15 +231,15 @@ fn map<T>(fd: &OwnedFd, page: u64, layout: XdpRingOffset, slots: u32) -> Result<
     let slots = usize::try_from(slots).map_err(|_| Errno::INVAL)?;
     let array_len = slots.checked_mul(size_of::<T>()).ok_or(Errno::INVAL)?;
     let start = usize::try_from(layout.desc).map_err(|_| Errno::INVAL)?;
-    let bytes = start.checked_add(array_len).ok_or(Errno::INVAL)?;
-    let offsets = Offsets::new(layout, bytes, array_len).ok_or(Errno::INVAL)?;
+    let mapped_len = start.checked_add(array_len).ok_or(Errno::INVAL)?;
+    let offsets = Offsets::new(layout, mapped_len, array_len).ok_or(Errno::INVAL)?;
     let (protection, flags) =
         (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::POPULATE);
     // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing.
     let base =
-        unsafe { rustix::mm::mmap(std::ptr::null_mut(), bytes, protection, flags, fd, page) }?;
+        unsafe { rustix::mm::mmap(std::ptr::null_mut(), mapped_len, protection, flags, fd, page) }?;
     let base = NonNull::new(base.cast()).ok_or(Errno::INVAL)?;
-    Ok(Mapping { base, bytes, offsets, slots, slot: PhantomData })
+    Ok(Mapping { base, mapped_len, offsets, slots, slot_type: PhantomData })
 }
 
 impl<T> RingMemory for Mapping<T> {
@@ -266,6 +266,6 @@ impl<T> Drop for Mapping<T> {
     fn drop(&mut self) {
         // SAFETY: mapped by `map`, and no reference outlives `self`. An error would leave the range
         // mapped, which only keeps the queue busy.
-        let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.bytes) };
+        let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped_len) };
     }
 }

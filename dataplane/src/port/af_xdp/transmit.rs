@@ -57,7 +57,7 @@ impl AfXdp {
         {
             packet = into_one_chunk(packet, pool)?;
         }
-        let buffers = self.layout.buffers(packet.headroom(), packet.len());
+        let buffers = self.layout.tx_buffers(packet.headroom(), packet.len());
         let Ok(count) = u8::try_from(buffers.clone().count()) else {
             return Err((packet, TransmitError::Failed));
         };
@@ -65,7 +65,7 @@ impl AfXdp {
             return Err((packet, TransmitError::Full));
         }
         let (port, frame) = (packet.in_port, packet.into_frame());
-        match self.ledger.lend(frame, &mut self.borrower, Purpose::Transmit, count) {
+        match self.frame_owners.lend(frame, &mut self.owner_id, Purpose::Transmit, count) {
             Ok(slot) => {
                 self.write_descriptors(slot, buffers, count, metadata);
                 Ok(())
@@ -79,16 +79,16 @@ impl AfXdp {
     /// Whether `count` descriptors fit the ring, after waking the kernel if necessary.
     #[inline(always)]
     fn has_room(&mut self, count: u32, pool: &mut Pool, wakeups_left: &mut u32) -> bool {
-        self.socket.tx.free(count) >= count || {
+        self.socket.tx.free_slots(count) >= count || {
             self.kick(wakeups_left, &mut |frame| pool.give(frame));
-            self.socket.tx.free(count) >= count
+            self.socket.tx.free_slots(count) >= count
         }
     }
 
     /// Writes a packet's transmit descriptors. `slot` is the byte offset of its buffer in the UMEM.
     #[inline(always)]
     fn write_descriptors(&mut self, slot: usize, buffers: Buffers, count: u8, metadata: bool) {
-        self.in_flight += 1;
+        self.tx_in_flight += 1;
         for (index, (offset, bytes)) in (1..=count).zip(buffers) {
             let mut options = if index < count { XDP_PKT_CONTD } else { 0 };
             if metadata && index == 1 {
@@ -123,9 +123,9 @@ impl AfXdp {
         if packet.offload.checksum != Checksum::Partial {
             return Ok((packet, false));
         }
-        let first_buffer = self.layout.buffers(packet.headroom(), packet.len()).next();
+        let first_buffer = self.layout.tx_buffers(packet.headroom(), packet.len()).next();
         if self.layout.metadata
-            && metadata::request(&mut packet, first_buffer.map_or(0, |buffer| buffer.1))
+            && metadata::request_checksum(&mut packet, first_buffer.map_or(0, |buffer| buffer.1))
         {
             return Ok((packet, true));
         }
@@ -158,10 +158,10 @@ impl AfXdp {
     /// Reclaims completed descriptors, and returns their number.
     #[inline]
     pub(super) fn reclaim_completed(&mut self, give: &mut impl FnMut(Frame)) -> u32 {
-        if self.in_flight == 0 {
+        if self.tx_in_flight == 0 {
             return 0;
         }
-        let count = self.socket.completion.ready(u32::MAX);
+        let count = self.socket.completion.ready_slots(u32::MAX);
         for _ in 0..count {
             let address = self.socket.completion.pop(|slot| slot.load(Ordering::Relaxed));
             self.reclaim_descriptor(address, give);
@@ -181,13 +181,13 @@ impl AfXdp {
 
     fn reclaim_descriptor(&mut self, address: u64, give: &mut impl FnMut(Frame)) {
         let address = usize::try_from(address).unwrap_or(usize::MAX);
-        match self.ledger.reclaim(&mut self.borrower, Purpose::Transmit, address) {
+        match self.frame_owners.reclaim(&mut self.owner_id, Purpose::Transmit, address) {
             Return::Frame(frame) => {
-                self.in_flight -= 1;
+                self.tx_in_flight -= 1;
                 give(frame);
             }
             Return::Part => {}
-            Return::Foreign => self.meter.foreign.add(1),
+            Return::Foreign => self.stats_handle.unknown_addrs.add(1),
         }
     }
 }

@@ -45,7 +45,7 @@ pub struct Layout {
 #[derive(Debug)]
 pub struct Umem {
     anchor: OwnedFd,
-    ledger: Arc<Ledger>,
+    frame_owners: Arc<Ledger>,
     layout: Layout,
 }
 
@@ -59,7 +59,7 @@ impl Umem {
         let register = |layout: Layout| {
             let flags = Binding { mode: Mode::Copy, multi_buffer: layout.multi_buffer }.flags();
             let anchor = socket::anchor(LOOPBACK_QUEUE, layout.registration(&ledger), flags)?;
-            Ok(Self { anchor, ledger: Arc::clone(&ledger), layout })
+            Ok(Self { anchor, frame_owners: Arc::clone(&ledger), layout })
         };
         // Kernels before 6.8 lack metadata, and those before 6.6 multi-buffer frames. Both give
         // EINVAL.
@@ -74,13 +74,13 @@ impl Umem {
 
     /// Adopts another process's registration of the same memory, from its [`anchor`](Self::anchor)
     /// and [`layout`](Self::layout).
-    pub fn take_over(anchor: OwnedFd, ledger: Arc<Ledger>, layout: Layout) -> Self {
-        Self { anchor, ledger, layout }
+    pub fn take_over(anchor: OwnedFd, frame_owners: Arc<Ledger>, layout: Layout) -> Self {
+        Self { anchor, frame_owners, layout }
     }
 
     /// The record of the frames that the kernel holds.
     pub fn ledger(&self) -> &Arc<Ledger> {
-        &self.ledger
+        &self.frame_owners
     }
 
     /// The registration's layout.
@@ -141,7 +141,7 @@ impl Layout {
     /// Splits a frame of `length` bytes at offset `start` of its slot into buffers, each as
     /// `(offset, length)`.
     #[inline(always)]
-    pub(super) fn buffers(self, start: usize, length: usize) -> Buffers {
+    pub(super) fn tx_buffers(self, start: usize, length: usize) -> Buffers {
         Buffers { layout: self, offset: start, remaining_len: length }
     }
 }
@@ -191,7 +191,7 @@ mod tests {
             let length = length.min(RUN_BYTES - start);
             let layout = if native { Layout::NATIVE } else { COPY_LAYOUT };
             let mut next_offset = start;
-            for (offset, bytes) in layout.buffers(start, length) {
+            for (offset, bytes) in layout.tx_buffers(start, length) {
                 prop_assert_eq!(offset, next_offset);
                 next_offset += bytes;
                 let metadata = layout.metadata_bytes();
@@ -200,7 +200,7 @@ mod tests {
             }
             prop_assert_eq!(next_offset, start + length);
             // The limit of an skb: its head and 17 fragments.
-            prop_assert!(layout.buffers(start, length).count() <= 18);
+            prop_assert!(layout.tx_buffers(start, length).count() <= 18);
         }
     }
 }

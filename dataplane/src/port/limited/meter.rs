@@ -67,7 +67,7 @@ struct Bucket {
     per_second: AtomicU64,
     burst_ns: AtomicU64,
     max_delay_ns: AtomicU64,
-    clock_ns: AtomicU64,
+    virtual_time_ns: AtomicU64,
 }
 
 impl Bucket {
@@ -80,7 +80,7 @@ impl Bucket {
         let has_changed = burst_changed || old_rate != rate.per_second;
         if has_changed {
             // Reset the virtual clock, which a previous low rate may have advanced many seconds into the future.
-            self.clock_ns.store(0, Ordering::Relaxed);
+            self.virtual_time_ns.store(0, Ordering::Relaxed);
         }
         has_changed
     }
@@ -92,13 +92,13 @@ impl Bucket {
         }
         let earliest = now.0.saturating_sub(self.burst_ns.load(Ordering::Relaxed));
         let latest = now.0.saturating_add(self.max_delay_ns.load(Ordering::Relaxed));
-        let cost = duration_ns(amount, per_second);
+        let cost_ns = duration_ns(amount, per_second);
         let advance = |clock: u64| {
             let start = clock.max(earliest);
-            (start <= latest).then(|| start.saturating_add(cost))
+            (start <= latest).then(|| start.saturating_add(cost_ns))
         };
         let order = Ordering::Relaxed;
-        let old_clock = self.clock_ns.fetch_update(order, order, advance).ok()?;
+        let old_clock = self.virtual_time_ns.fetch_update(order, order, advance).ok()?;
         Some(Nanos(old_clock.max(earliest).max(now.0)))
     }
 }

@@ -14,19 +14,19 @@ const RATES: Rates = Rates {
 struct Fixture {
     pool: Pool,
     port: Limited,
-    far: FarEnd,
+    far_end: FarEnd,
     counters: PortCounters,
 }
 
 impl Fixture {
     fn new(set_limits: impl Fn(&Limits)) -> Self {
-        let (port, far) = Memory::pair(PortId(3), 2048, Capabilities::default());
+        let (port, far_end) = Memory::pair(PortId(3), 2048, Capabilities::default());
         let limits = Arc::new(Limits::default());
         set_limits(&limits);
         // Start the clock one second in the past, so that the full burst allowance is available.
         let origin = Instant::now().checked_sub(Duration::from_secs(1)).unwrap();
         let port = Limited::new(Box::new(port), limits, Timer::new().unwrap(), origin);
-        Self { pool: pool(2048, 2), port, far, counters: PortCounters::default() }
+        Self { pool: pool(2048, 2), port, far_end, counters: PortCounters::default() }
     }
 
     fn packet(&mut self, number: u16) -> Packet {
@@ -39,7 +39,7 @@ impl Fixture {
     fn inject(&mut self, numbers: std::ops::Range<u16>) {
         for number in numbers {
             let packet = self.packet(number);
-            self.far.tx.push(packet).unwrap();
+            self.far_end.tx.push(packet).unwrap();
         }
     }
 
@@ -53,10 +53,10 @@ impl Fixture {
     fn receive(&mut self, now: Nanos) -> Vec<u16> {
         let mut batch = Vec::new();
         self.port.receive(&mut self.pool, &mut batch, 256, now, &self.counters);
-        batch.into_iter().map(|packet| self.number(packet)).collect()
+        batch.into_iter().map(|packet| self.take_number(packet)).collect()
     }
 
-    fn number(&mut self, packet: Packet) -> u16 {
+    fn take_number(&mut self, packet: Packet) -> u16 {
         let number = u16::from_be_bytes([packet.data()[0], packet.data()[1]]);
         self.pool.give(packet.into_frame());
         number
@@ -73,24 +73,24 @@ fn received_packets_above_the_rate_are_delayed_in_order() {
         (0..389).flat_map(|step| fixture.receive(Nanos(start + step * 257_000))).collect();
     assert!(received.is_sorted(), "{received:?}");
     let dropped = fixture.counters.drops.of(drops::OVER_LIMIT).read();
-    let held = u64::try_from(fixture.port.received.0.len()).unwrap();
+    let delayed_count = u64::try_from(fixture.port.rx_queue.0.len()).unwrap();
     assert_eq!(received.len(), 2 + 100, "a burst and 99.7 ms");
-    assert_eq!(received.len() as u64 + dropped + held, 600);
+    assert_eq!(received.len() as u64 + dropped + delayed_count, 600);
 }
 
 #[test]
 fn delayed_packets_are_counted_when_transmitted() {
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(RATES));
     let refused = fixture.transmit(0..8);
-    let undelayed = fixture.far.rx.slots() as u64;
+    let undelayed = fixture.far_end.rx.slots() as u64;
     assert_eq!((refused.limited, refused.held), (0, 8 - undelayed));
     assert!((2..8).contains(&undelayed), "{undelayed}");
-    refused.count(8, 8_000, &fixture.counters);
+    refused.update_counters(8, 8_000, &fixture.counters);
     assert_eq!(fixture.counters.tx_packets.read(), undelayed);
     fixture.receive(Nanos(67_000_000_000));
     assert_eq!((fixture.counters.tx_packets.read(), fixture.counters.tx_bytes.read()), (8, 8_000));
-    let numbers: Vec<_> = std::iter::from_fn(|| fixture.far.rx.pop().ok()).collect();
-    let numbers = numbers.into_iter().map(|packet| fixture.number(packet));
+    let numbers: Vec<_> = std::iter::from_fn(|| fixture.far_end.rx.pop().ok()).collect();
+    let numbers = numbers.into_iter().map(|packet| fixture.take_number(packet));
     assert_eq!(numbers.collect::<Vec<_>>(), (0..8).collect::<Vec<_>>());
 }
 

@@ -13,7 +13,7 @@ const MAX_PADDED_LEN: usize = 256 << 10;
 pub(super) struct Link {
     pub(super) kind: DataLink,
     /// Bytes of frame check sequence at the end of each frame.
-    pub(super) fcs: usize,
+    pub(super) fcs_len: usize,
 }
 
 impl Link {
@@ -21,22 +21,22 @@ impl Link {
     /// 16-bit words of an FCS (draft-ietf-opsawg-pcap, 4).
     pub(super) fn of_pcap(field: DataLink) -> Self {
         let field = u32::from(field);
-        let fcs = if field & 1 << 26 == 0 { 0 } else { 2 * (field >> 28) as usize };
-        Self { kind: DataLink::from(field & 0xffff), fcs }
+        let fcs_len = if field & 1 << 26 == 0 { 0 } else { 2 * (field >> 28) as usize };
+        Self { kind: DataLink::from(field & 0xffff), fcs_len }
     }
 
-    pub(super) fn check(self) -> Result<(), Fault> {
+    pub(super) fn check_supported(self) -> Result<(), Fault> {
         self.to_ethernet(Vec::new()).map(drop)
     }
 
     /// The frame of a record that had `original_len` bytes. Zeroes replace what was not captured.
-    pub(super) fn frame(self, captured: &[u8], original_len: u32) -> Result<Vec<u8>, Fault> {
+    pub(super) fn decode_frame(self, captured: &[u8], original_len: u32) -> Result<Vec<u8>, Fault> {
         let length = usize::try_from(original_len).unwrap_or(usize::MAX).max(captured.len());
         if length > captured.len().max(MAX_PADDED_LEN) {
             return Err(Fault::Snapped { captured: captured.len(), original: original_len });
         }
         let mut bytes = captured.to_vec();
-        bytes.resize(length.saturating_sub(self.fcs), 0);
+        bytes.resize(length.saturating_sub(self.fcs_len), 0);
         self.to_ethernet(bytes)
     }
 
@@ -76,7 +76,7 @@ mod tests {
 
     fn frame(field: u32, record: &[u8]) -> Vec<u8> {
         let link = Link::of_pcap(field.into());
-        link.frame(record, record.len().try_into().unwrap()).unwrap()
+        link.decode_frame(record, record.len().try_into().unwrap()).unwrap()
     }
 
     #[test]
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(frame(0x2400_0001, &[7; 68]), [7; 64]);
         assert_eq!(frame(0x2000_0001, &[7; 68]), [7; 68], "the length alone is no FCS");
         let link = Link::of_pcap(0x2400_0001.into());
-        assert_eq!(link.frame(&[7; 2], 7).unwrap(), [7, 7, 0]);
-        assert!(matches!(link.frame(&[7; 2], u32::MAX), Err(Fault::Snapped { .. })));
+        assert_eq!(link.decode_frame(&[7; 2], 7).unwrap(), [7, 7, 0]);
+        assert!(matches!(link.decode_frame(&[7; 2], u32::MAX), Err(Fault::Snapped { .. })));
     }
 }

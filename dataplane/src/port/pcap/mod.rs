@@ -45,7 +45,7 @@ impl ReplayClock {
         self.first_error.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    fn fail(&self, port: PortId, error: io::Error) {
+    fn record_error(&self, port: PortId, error: io::Error) {
         let mut first_error = self.first_error.lock().unwrap_or_else(PoisonError::into_inner);
         first_error.get_or_insert((port, error));
     }
@@ -98,7 +98,7 @@ impl<W: Write + Send> Port for Capture<W> {
         for packet in packets.drain(..) {
             if let Err(error) = self.write(&packet) {
                 refused.failed(&packet);
-                self.clock.fail(self.port, error);
+                self.clock.record_error(self.port, error);
             }
             pool.give(packet.into_frame());
         }
@@ -116,7 +116,7 @@ impl<W: Write + Send> Port for Capture<W> {
 
     fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {
         if let Err(error) = self.writer.into_writer().flush() {
-            self.clock.fail(self.port, error);
+            self.clock.record_error(self.port, error);
         }
     }
 }

@@ -43,8 +43,8 @@ impl<R: BufRead> Reader<R> {
     }
 
     /// The next frame and its time stamp, skipping other blocks.
-    pub(super) fn frame(&mut self) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
-        while let Some((kind, body)) = self.block()? {
+    pub(super) fn next_frame(&mut self) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
+        while let Some((kind, body)) = self.next_block()? {
             match kind {
                 INTERFACE_BLOCK if self.interfaces.len() == MAX_INTERFACES => {
                     return Err(invalid("too many interfaces"));
@@ -54,7 +54,7 @@ impl<R: BufRead> Reader<R> {
                         self.interface(&body).ok_or(invalid("interface description"))?;
                     self.interfaces.push(interface);
                 }
-                ENHANCED_PACKET => return self.packet(&body).map(Some),
+                ENHANCED_PACKET => return self.parse_packet(&body).map(Some),
                 OBSOLETE_PACKET | SIMPLE_PACKET => return Err(Fault::Timeless),
                 _ => {}
             }
@@ -63,12 +63,12 @@ impl<R: BufRead> Reader<R> {
     }
 
     /// The type and body of the next block. A section header starts a new section.
-    fn block(&mut self) -> Result<Option<(u32, Vec<u8>)>, Fault> {
+    fn next_block(&mut self) -> Result<Option<(u32, Vec<u8>)>, Fault> {
         let mut block = Vec::new();
         if self.source.fill_buf().map_err(PcapError::IoError)?.is_empty() {
             return Ok(None);
         }
-        self.append(&mut block, 12)?;
+        self.read_more(&mut block, 12)?;
         if block.starts_with(&MAGIC) {
             self.interfaces.clear();
             self.is_big_endian = match block.get(8..) {
@@ -79,17 +79,17 @@ impl<R: BufRead> Reader<R> {
         }
         let is_valid = |length: &u32| (12..=MAX_BLOCK_LEN).contains(length);
         let (kind, length) = self
-            .word(&block, 0)
-            .zip(self.word(&block, 4).filter(is_valid))
+            .u32_at(&block, 0)
+            .zip(self.u32_at(&block, 4).filter(is_valid))
             .ok_or(invalid("block length"))?;
-        self.append(&mut block, length - 12)?;
-        if self.word(&block, block.len() - 4) != Some(length) {
+        self.read_more(&mut block, length - 12)?;
+        if self.u32_at(&block, block.len() - 4) != Some(length) {
             return Err(invalid("trailing block length"));
         }
         Ok(Some((kind, block[8..block.len() - 4].to_vec())))
     }
 
-    fn append(&mut self, block: &mut Vec<u8>, length: u32) -> Result<(), Fault> {
+    fn read_more(&mut self, block: &mut Vec<u8>, length: u32) -> Result<(), Fault> {
         let read_len = self.source.by_ref().take(length.into()).read_to_end(block);
         match read_len.map_err(PcapError::IoError)? {
             read_len if read_len == length as usize => Ok(()),
@@ -98,7 +98,8 @@ impl<R: BufRead> Reader<R> {
     }
 
     fn interface(&self, body: &[u8]) -> Option<Interface> {
-        let link = Link { kind: u32::try_from(self.number(body.get(..2)?)).ok()?.into(), fcs: 0 };
+        let link =
+            Link { kind: u32::try_from(self.number(body.get(..2)?)).ok()?.into(), fcs_len: 0 };
         let mut interface = Interface { link, units_per_second: 1_000_000, offset_seconds: 0 };
         let mut options = body.get(8..)?;
         while let Some((head, rest)) = options.split_first_chunk::<4>() {
@@ -112,7 +113,7 @@ impl<R: BufRead> Reader<R> {
                 }
                 // pcapng specifies the FCS length in bits, but some programs write it in bytes.
                 (IF_FCSLEN, &[size]) => {
-                    interface.link.fcs = if size < 8 { size } else { size / 8 }.into()
+                    interface.link.fcs_len = if size < 8 { size } else { size / 8 }.into()
                 }
                 (IF_TSOFFSET, seconds) => interface.offset_seconds = self.number(seconds),
                 _ => {}
@@ -122,19 +123,19 @@ impl<R: BufRead> Reader<R> {
         Some(interface)
     }
 
-    fn packet(&self, body: &[u8]) -> Result<(Duration, Vec<u8>), Fault> {
+    fn parse_packet(&self, body: &[u8]) -> Result<(Duration, Vec<u8>), Fault> {
         let (head, data) = body.split_first_chunk::<20>().ok_or(invalid("packet block"))?;
         let [id, high, low, captured, original] =
-            [0, 4, 8, 12, 16].map(|offset| self.word(head, offset).unwrap_or(0));
+            [0, 4, 8, 12, 16].map(|offset| self.u32_at(head, offset).unwrap_or(0));
         let interface = self.interfaces.get(id as usize).ok_or(Fault::Interface(id))?;
         let data = data.get(..captured as usize).ok_or(invalid("captured length"))?;
         Ok((
-            interface.time(u128::from(high) << 32 | u128::from(low)),
-            interface.link.frame(data, original)?,
+            interface.timestamp(u128::from(high) << 32 | u128::from(low)),
+            interface.link.decode_frame(data, original)?,
         ))
     }
 
-    fn word(&self, bytes: &[u8], offset: usize) -> Option<u32> {
+    fn u32_at(&self, bytes: &[u8], offset: usize) -> Option<u32> {
         u32::try_from(self.number(bytes.get(offset..offset + 4)?)).ok()
     }
 
@@ -146,7 +147,7 @@ impl<R: BufRead> Reader<R> {
 }
 
 impl Interface {
-    fn time(&self, units: u128) -> Duration {
+    fn timestamp(&self, units: u128) -> Duration {
         // A time stamp has at most 64 bits, so the multiplication cannot overflow 128 bits.
         let nanos = units % self.units_per_second * 1_000_000_000 / self.units_per_second;
         let seconds = u64::try_from(units / self.units_per_second).unwrap_or(u64::MAX);

@@ -71,7 +71,7 @@ pub enum Fault {
 /// Reads the records of one capture, in the order of the file.
 pub struct Reader<R: Read> {
     format: Format<R>,
-    records: u64,
+    record_count: u64,
 }
 
 /// A reader that first replays the bytes consumed for format detection, and then continues with the file.
@@ -94,7 +94,7 @@ impl<R: Read> Reader<R> {
     /// [`CaptureError`] of record 0 when it is not a capture, or not of a supported link type.
     pub fn new(source: R) -> Result<Self, CaptureError> {
         let to_error = |fault| CaptureError { record: 0, fault };
-        Ok(Self { format: Format::open(source).map_err(to_error)?, records: 0 })
+        Ok(Self { format: Format::open(source).map_err(to_error)?, record_count: 0 })
     }
 
     /// The next record; `None` at the end of the file.
@@ -104,23 +104,23 @@ impl<R: Read> Reader<R> {
     pub fn record(&mut self) -> Result<Option<Record>, CaptureError> {
         let record = match &mut self.format {
             Format::Pcap(reader) => next_pcap_record(reader),
-            Format::PcapNg(reader) => reader.frame(),
+            Format::PcapNg(reader) => reader.next_frame(),
         };
         let record = record.and_then(|frame| frame.map(checked_record).transpose());
-        self.records += 1;
-        record.map_err(|fault| CaptureError { record: self.records, fault })
+        self.record_count += 1;
+        record.map_err(|fault| CaptureError { record: self.record_count, fault })
     }
 }
 
 impl<R: Read> Format<R> {
     fn open(source: R) -> Result<Self, Fault> {
-        let source = match peek(source)? {
+        let source = match peek_magic(source)? {
             (magic, source) if magic.starts_with(&[0x1f, 0x8b]) => {
                 Source::Gzip(Box::new(MultiGzDecoder::new(source)))
             }
             (_, source) => Source::Plain(source),
         };
-        let (magic, source) = peek(source)?;
+        let (magic, source) = peek_magic(source)?;
         match magic[..] {
             [] => Err(Fault::Empty),
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(Fault::Utf16),
@@ -129,7 +129,7 @@ impl<R: Read> Format<R> {
             }
             _ => {
                 let reader = PcapReader::new(source)?;
-                Link::of_pcap(reader.header().datalink).check()?;
+                Link::of_pcap(reader.header().datalink).check_supported()?;
                 Ok(Self::Pcap(reader))
             }
         }
@@ -146,7 +146,7 @@ impl<R: Read> Read for Source<R> {
 }
 
 /// Reads up to four bytes, and returns them with a source that still includes them.
-fn peek<R: Read>(mut source: R) -> Result<(Vec<u8>, Peeked<R>), Fault> {
+fn peek_magic<R: Read>(mut source: R) -> Result<(Vec<u8>, Peeked<R>), Fault> {
     let mut magic = Vec::new();
     source.by_ref().take(4).read_to_end(&mut magic).map_err(PcapError::IoError)?;
     Ok((magic.clone(), Cursor::new(magic).chain(source)))
@@ -161,7 +161,7 @@ fn next_pcap_record<R: Read>(
     let RawPcapPacket { ts_sec, ts_frac, orig_len, data, .. } = raw;
     let unit = if header.ts_resolution == TsResolution::MicroSecond { 1_000 } else { 1 };
     let time = Duration::from_secs(ts_sec.into()) + Duration::from_nanos(u64::from(ts_frac) * unit);
-    Ok(Some((time, Link::of_pcap(header.datalink).frame(&data, orig_len)?)))
+    Ok(Some((time, Link::of_pcap(header.datalink).decode_frame(&data, orig_len)?)))
 }
 
 /// Rejects a time stamp that could not be written to a pcap file again.

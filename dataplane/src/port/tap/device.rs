@@ -52,7 +52,7 @@ pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapErro
     let to_error = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
     let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
     if let Some(queue) = queues.first() {
-        uso::record(set_offloads(queue).map_err(to_error)?);
+        uso::record_support(set_offloads(queue).map_err(to_error)?);
     }
     Ok(queues)
 }
@@ -94,7 +94,7 @@ pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let queue = rustix::fs::open("/dev/net/tun", flags, Mode::empty())
         .map_err(to_error("opening /dev/net/tun"))?;
-    attach(&queue, name).map_err(to_error("TUNSETIFF"))?;
+    attach_queue(&queue, name).map_err(to_error("TUNSETIFF"))?;
     #[expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "ten bytes")]
     set_by_pointer(&queue, libc::TUNSETVNETHDRSZ, HEADER_LEN as c_int)
         .map_err(to_error("TUNSETVNETHDRSZ"))?;
@@ -102,7 +102,7 @@ pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
 }
 
 /// Makes an open `/dev/net/tun` a queue of the device `name`.
-fn attach(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
+fn attach_queue(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
     // SAFETY: all zeroes are a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     let max_len = request.ifr_name.len();

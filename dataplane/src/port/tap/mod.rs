@@ -79,7 +79,7 @@ pub(super) fn receive(
     let mut bytes = 0;
     for _ in 0..budget {
         let Some(mut buffer) = ScatterBuffer::new(pool, port) else { break };
-        let read_len = match rustix::io::readv(queue, &mut buffer.vectors()) {
+        let read_len = match rustix::io::readv(queue, &mut buffer.io_vectors()) {
             Ok(read_len) => read_len,
             Err(error) => {
                 buffer.free(pool);

@@ -26,7 +26,7 @@ impl Batch {
 
     /// The length of a packet's Ethernet, IP and UDP headers; zero if it has others.
     pub(crate) fn headers_len(packet: &Packet) -> usize {
-        OuterHeaders::of(packet.data()).map_or(0, |address| address.len)
+        OuterHeaders::of(packet.data()).map_or(0, |address| address.headers_len)
     }
 
     /// The layout of a received packet, if it holds GRO-coalesced datagrams for the ESP port, 4500. Any other GSO packet
@@ -39,6 +39,6 @@ impl Batch {
         }
         let address =
             OuterHeaders::of(packet.data()).filter(|outer| outer.to.port == esp::UDP_PORT)?;
-        Some(Self { headers_len: address.len, payload_len: size.into() })
+        Some(Self { headers_len: address.headers_len, payload_len: size.into() })
     }
 }

@@ -70,7 +70,7 @@ pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
 pub struct Queue {
     receive_fd: OwnedFd,
     /// The port's ID if packets are received through a TAP that a kernel VXLAN device feeds; `None` if `receive_fd` is a UDP socket.
-    tap: Option<PortId>,
+    tap_port: Option<PortId>,
     buffers: ReceiveBuffers,
     local: SocketAddr,
     sender: Sender,
@@ -88,10 +88,10 @@ pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
 impl Queue {
     /// A port on one worker's sockets from [`socket::open`].
     pub fn new(port: PortId, sockets: Sockets) -> Self {
-        let Sockets { local, receive_fd, sending } = sockets;
-        let mut sender = Sender::new(sending);
-        let tap = tap::device::is_there(receive_fd.as_fd()).then_some(port);
-        if tap.is_none()
+        let Sockets { local, receive_fd, send_fds } = sockets;
+        let mut sender = Sender::new(send_fds);
+        let tap_port = tap::device::is_there(receive_fd.as_fd()).then_some(port);
+        if tap_port.is_none()
             && local.port() == esp::UDP_PORT
             && let Ok(socket) = receive_fd.try_clone()
         {
@@ -99,7 +99,7 @@ impl Queue {
         }
         Self {
             receive_fd,
-            tap,
+            tap_port,
             buffers: ReceiveBuffers::new(port),
             local,
             sender,
@@ -125,7 +125,7 @@ impl Queue {
         batch: &mut Vec<Packet>,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        if let Some(port) = self.tap {
+        if let Some(port) = self.tap_port {
             return tap::receive(self.receive_fd.as_fd(), port, pool, batch, budget, counters);
         }
         let (mut room, mut bytes) = (budget, 0);
@@ -138,7 +138,7 @@ impl Queue {
                     batch.push(packet);
                 }
                 Some(Err(reason)) => counters.count_lost(reason, 1),
-                None => match self.fill(room, pool, counters) {
+                None => match self.read_messages(room, pool, counters) {
                     Ok(()) => {}
                     Err(Errno::AGAIN) => return ReceiveStatus::Empty,
                     // The pool is empty, or the socket reported a pending error.
@@ -169,14 +169,14 @@ impl Queue {
     }
 
     /// Reads more messages, and periodically counts the kernel's drops.
-    fn fill(
+    fn read_messages(
         &mut self,
         limit: usize,
         pool: &mut Pool,
         counters: &PortCounters,
     ) -> Result<(), Errno> {
         self.received_since_drop_check +=
-            self.buffers.fill(self.receive_fd.as_fd(), limit, pool)?;
+            self.buffers.read_messages(self.receive_fd.as_fd(), limit, pool)?;
         if self.received_since_drop_check >= DROP_POLL_MESSAGES {
             let kernel_drops = system::drops(self.receive_fd.as_fd()).unwrap_or(self.kernel_drops);
             let new_drops = u64::from(kernel_drops.wrapping_sub(self.kernel_drops));

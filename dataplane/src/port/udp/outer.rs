@@ -11,8 +11,8 @@ use crate::ids::MacAddr;
 use crate::memory::Packet;
 use crate::wire::{ethernet, ipv4, ipv6, protocol, udp};
 
-pub(super) const V4_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN + udp::HEADER_LEN;
-pub(super) const V6_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + udp::HEADER_LEN;
+pub(super) const V4_HEADERS_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN + udp::HEADER_LEN;
+pub(super) const V6_HEADERS_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + udp::HEADER_LEN;
 
 /// The TTL of synthesised headers, since the socket does not report it.
 const TTL: u8 = 64;
@@ -31,7 +31,7 @@ pub(super) struct OuterHeaders {
     pub(super) traffic_class: u8,
     /// The source port, which is a hash of the inner flow.
     pub(super) source_port: u16,
-    pub(super) len: usize,
+    pub(super) headers_len: usize,
 }
 
 impl OuterHeaders {
@@ -41,26 +41,26 @@ impl OuterHeaders {
     pub(super) fn of(frame: &[u8]) -> Option<Self> {
         let (ethernet, rest) = ethernet::Header::ref_from_prefix(frame).ok()?;
         match ethernet.ethertype.get() {
-            ethernet::IPV4 => Self::of_v4(rest),
-            ethernet::IPV6 => Self::of_v6(rest),
+            ethernet::IPV4 => Self::parse_v4(rest),
+            ethernet::IPV6 => Self::parse_v6(rest),
             _ => None,
         }
     }
 
     #[inline(always)]
-    fn of_v4(packet: &[u8]) -> Option<Self> {
+    fn parse_v4(packet: &[u8]) -> Option<Self> {
         let (ip, rest) = ipv4::Header::ref_from_prefix(packet).ok()?;
         let (udp, _) = udp::Header::ref_from_prefix(rest).ok()?;
         (ip.version_ihl == VERSION_IHL && ip.protocol == protocol::UDP).then_some(Self {
             to: SockAddr::v4(ip.destination_address, udp.destination_port),
             traffic_class: ip.type_of_service,
             source_port: udp.source_port.get(),
-            len: V4_LEN,
+            headers_len: V4_HEADERS_LEN,
         })
     }
 
     #[inline(always)]
-    fn of_v6(packet: &[u8]) -> Option<Self> {
+    fn parse_v6(packet: &[u8]) -> Option<Self> {
         let (ip, rest) = ipv6::Header::ref_from_prefix(packet).ok()?;
         let (udp, _) = udp::Header::ref_from_prefix(rest).ok()?;
         let [traffic_class, ..] = (ip.version_class_flow.get() >> CLASS_SHIFT).to_le_bytes();
@@ -68,7 +68,7 @@ impl OuterHeaders {
             to: SockAddr::v6(ip.destination_address, udp.destination_port),
             traffic_class,
             source_port: udp.source_port.get(),
-            len: V6_LEN,
+            headers_len: V6_HEADERS_LEN,
         })
     }
 }
@@ -104,9 +104,9 @@ pub(super) fn prepend(local: SocketAddr, packet: &mut Packet, received: &Receive
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "42 and 62")]
-const V4_LEN_U16: u16 = V4_LEN as u16;
+const V4_LEN_U16: u16 = V4_HEADERS_LEN as u16;
 #[expect(clippy::cast_possible_truncation, reason = "42 and 62")]
-const V6_LEN_U16: u16 = V6_LEN as u16;
+const V6_LEN_U16: u16 = V6_HEADERS_LEN as u16;
 
 /// The IPv4 header, without its checksum.
 #[inline(always)]

@@ -43,7 +43,7 @@ pub(super) struct ReceiveBuffers {
     port: PortId,
     prediction: PredictedLayout,
     /// The number of messages to request from recvmmsg(2). It grows while calls return as many as requested.
-    max_request: usize,
+    request_limit: usize,
     /// The receive buffers for individual datagrams: `prediction.count` buffers of `prediction.size` bytes per message.
     slots: Vec<Packet>,
     /// One large buffer per message, for the bytes that exceed its per-datagram buffers. They are stored at their offset in the message.
@@ -70,7 +70,7 @@ impl ReceiveBuffers {
         Self {
             port,
             prediction: PredictedLayout::ONE_SLOT,
-            max_request: 1,
+            request_limit: 1,
             slots: Vec::with_capacity(MAX_VECTORS),
             large_buffers: Vec::with_capacity(MESSAGES),
             metadata: [Received::default(); MESSAGES],
@@ -89,33 +89,33 @@ impl ReceiveBuffers {
         keeps_batches: bool,
         pool: &mut Pool,
     ) -> Option<Result<(Packet, &Received), Reason>> {
-        let number = self.split_count;
-        let message = *self.metadata[..self.count].get(number)?;
+        let message_index = self.split_count;
+        let message = *self.metadata[..self.count].get(message_index)?;
         if keeps_batches && let Some(batch) = self.take_batch(&message, pool) {
-            return Some(Ok((batch, &self.metadata[number])));
+            return Some(Ok((batch, &self.metadata[message_index])));
         }
         let size = if message.segment_size == 0 { message.len } else { message.segment_size };
         let range = self.split_offset..message.len.min(self.split_offset + size);
         self.split_offset = range.end;
         if self.split_offset == message.len || message.truncated {
-            (self.split_offset, self.split_count) = (0, number + 1);
+            (self.split_offset, self.split_count) = (0, message_index + 1);
         }
         if message.truncated {
             return Some(Err(drops::OVERSIZED));
         }
-        let is_whole = size == self.prediction.size || range.len() == message.len;
-        let packet = match self.slot_of(number, &range).filter(|_| is_whole) {
-            Some(slot) => self.take(slot, range.len(), pool),
-            None => self.copy(number, range, pool),
+        let may_use_slot = size == self.prediction.size || range.len() == message.len;
+        let packet = match self.slot_for_range(message_index, &range).filter(|_| may_use_slot) {
+            Some(slot) => self.take_slot(slot, range.len(), pool),
+            None => self.copy(message_index, range, pool),
         };
-        Some(packet.map(|packet| (packet, &self.metadata[number])))
+        Some(packet.map(|packet| (packet, &self.metadata[message_index])))
     }
 
     /// Receives up to `limit` messages. All earlier ones must have been split.
     ///
     /// # Errors
     /// `ENOBUFS` if the pool is empty, or the socket's error. Nothing was received then.
-    pub(super) fn fill(
+    pub(super) fn read_messages(
         &mut self,
         socket: BorrowedFd<'_>,
         limit: usize,
@@ -124,7 +124,7 @@ impl ReceiveBuffers {
         debug_assert!(self.split_count == self.count, "unsplit messages would be overwritten");
         self.update_prediction(pool);
         let requested =
-            self.reserve(self.max_request.min(limit).min(self.prediction.max_request()), pool)?;
+            self.reserve(self.request_limit.min(limit).min(self.prediction.request_limit()), pool)?;
         (self.count, self.split_count) = (0, 0);
         let mut vectors = ArrayVec::<_, MAX_VECTORS>::new();
         let targets = self
@@ -139,12 +139,12 @@ impl ReceiveBuffers {
         }
         self.count =
             system::receive(socket, &mut vectors, self.prediction.count + 1, &mut self.metadata)?;
-        self.max_request = if self.count == requested { 2 * requested } else { self.count + 1 };
+        self.request_limit = if self.count == requested { 2 * requested } else { self.count + 1 };
         Ok(self.count)
     }
 
     #[cfg(test)]
-    pub(super) fn addresses(&self) -> Vec<*const u8> {
+    pub(super) fn slot_addresses(&self) -> Vec<*const u8> {
         self.slots.iter().map(|slot| slot.frame().bytes().as_ptr()).collect()
     }
 
@@ -164,14 +164,14 @@ impl ReceiveBuffers {
         let prediction = if mem::take(&mut self.delivered_whole_batch) {
             PredictedLayout::ONE_SLOT
         } else {
-            self.prediction.updated(&self.metadata[..self.count])
+            self.prediction.predict_next(&self.metadata[..self.count])
         };
-        if prediction.class() != self.prediction.class() {
+        if prediction.size_class() != self.prediction.size_class() {
             self.slots.drain(..).for_each(|slot| pool.give(slot.into_frame()));
         }
         if prediction.size != self.prediction.size {
-            let fit = self.slots.iter_mut().all(|slot| slot.set_len(prediction.size));
-            debug_assert!(fit, "the class is chosen by the size");
+            let all_fit = self.slots.iter_mut().all(|slot| slot.set_len(prediction.size));
+            debug_assert!(all_fit, "the class is chosen by the size");
         }
         self.prediction = prediction;
     }
@@ -196,18 +196,18 @@ impl ReceiveBuffers {
 
     /// The index of the per-datagram buffer that holds exactly this byte range of a message, if there is one.
     #[inline(always)]
-    fn slot_of(&self, message: usize, range: &Range<usize>) -> Option<usize> {
+    fn slot_for_range(&self, message: usize, range: &Range<usize>) -> Option<usize> {
         let PredictedLayout { size, count } = self.prediction;
         let number = range.start / size;
         let is_aligned = number < count && range.start == number * size && range.len() <= size;
         // A datagram that fits a small slot must not occupy a large one.
-        let fits = self.prediction.class() == Size::Small || range.len() > SMALL_CAPACITY;
+        let fits = self.prediction.size_class() == Size::Small || range.len() > SMALL_CAPACITY;
         (is_aligned && fits).then_some(message * count + number)
     }
 
     /// Takes the datagram in buffer `slot` as a packet, and allocates a replacement buffer. If none is free, the datagram is dropped.
     #[inline(always)]
-    fn take(&mut self, slot: usize, len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
+    fn take_slot(&mut self, slot: usize, len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
         let new_slot = self.prediction.slot(pool, self.port).ok_or(drops::NO_MEMORY)?;
         let mut packet = mem::replace(&mut self.slots[slot], new_slot);
         let fits = packet.set_len(len);
@@ -233,7 +233,7 @@ impl ReceiveBuffers {
         for (target, slot) in batch.data_mut().chunks_mut(size).zip(slots) {
             target.copy_from_slice(&slot.data()[..target.len()]);
         }
-        self.max_request = self.max_request.min(BATCH_BYTES / message.len);
+        self.request_limit = self.request_limit.min(BATCH_BYTES / message.len);
         (self.split_count, self.delivered_whole_batch) = (self.split_count + 1, true);
         Some(batch)
     }
@@ -245,7 +245,7 @@ impl ReceiveBuffers {
         debug_assert!(fits, "the slot was chosen for this length");
         let (mut rest, mut offset) = (packet.data_mut(), range.start);
         while !rest.is_empty() {
-            let piece = self.bytes(message, offset);
+            let piece = self.bytes_from(message, offset);
             let len = piece.len().min(rest.len());
             let (target, remaining) = rest.split_at_mut(len);
             target.copy_from_slice(&piece[..len]);
@@ -255,7 +255,7 @@ impl ReceiveBuffers {
     }
 
     /// A received message's bytes from `offset` to the end of the buffer that holds them; not empty if `offset` is inside the message.
-    fn bytes(&self, message: usize, offset: usize) -> &[u8] {
+    fn bytes_from(&self, message: usize, offset: usize) -> &[u8] {
         let PredictedLayout { size, count } = self.prediction;
         let (number, from) = (offset / size, offset % size);
         if number < count {
@@ -270,14 +270,14 @@ impl PredictedLayout {
     const ONE_SLOT: Self = Self { size: SMALL_CAPACITY, count: 1 };
 
     /// The maximum number of messages per call.
-    fn max_request(self) -> usize {
+    fn request_limit(self) -> usize {
         let iovec_limit = MAX_VECTORS / (self.count + 1);
         iovec_limit.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MESSAGES)
     }
 
     /// Predicts the datagram size and count of the next GRO batch from the last messages that needed several buffers.
     /// The count falls by at most one per read, since long messages alternate with short ones.
-    fn updated(self, messages: &[Received]) -> Self {
+    fn predict_next(self, messages: &[Received]) -> Self {
         let mut prediction = self;
         let mut count = 1;
         for message in messages.iter().filter(|message| message.len > self.size) {
@@ -294,18 +294,18 @@ impl PredictedLayout {
 
     /// The size class that holds one datagram.
     #[inline(always)]
-    fn class(self) -> Size {
+    fn size_class(self) -> Size {
         if self.size <= SMALL_CAPACITY { Size::Small } else { Size::Run }
     }
 
     fn free(self, pool: &Pool) -> usize {
         let (small, large_buffers) = pool.free();
-        if self.class() == Size::Small { small } else { large_buffers }
+        if self.size_class() == Size::Small { small } else { large_buffers }
     }
 
     #[inline(always)]
     fn slot(self, pool: &mut Pool, port: PortId) -> Option<Packet> {
-        allocate(pool, port, self.class(), self.size)
+        allocate(pool, port, self.size_class(), self.size)
     }
 }
 
@@ -342,27 +342,27 @@ mod tests {
     #[test]
     fn size_prediction_follows_gro_batches_and_ignores_short_messages() {
         let initial = PredictedLayout::ONE_SLOT;
-        let batch = initial.updated(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
+        let batch = initial.predict_next(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
         assert_eq!(batch, PredictedLayout { size: 1472, count: 45 });
         assert_eq!(
-            batch.updated(&messages(&[(100, 0), (1000, 100)])),
+            batch.predict_next(&messages(&[(100, 0), (1000, 100)])),
             PredictedLayout { count: 44, ..batch }
         );
-        assert_eq!(batch.updated(&[]), batch);
-        let small = batch.updated(&messages(&[(60 * 257, 257)]));
+        assert_eq!(batch.predict_next(&[]), batch);
+        let small = batch.predict_next(&messages(&[(60 * 257, 257)]));
         assert_eq!(small.size, 1472, "below `MIN_SCATTER_LEN`");
         assert_eq!(
-            batch.updated(&messages(&[(8972, 0)])),
+            batch.predict_next(&messages(&[(8972, 0)])),
             PredictedLayout { size: 8972, count: 8 }
         );
         assert_eq!(
-            batch.updated(&messages(&[(65_507, 0)])),
+            batch.predict_next(&messages(&[(65_507, 0)])),
             PredictedLayout { size: 65_507, count: 2 }
         );
         for size in MIN_SCATTER_LEN..=MAX_MESSAGE_LEN {
-            let prediction = initial.updated(&messages(&[(MAX_MESSAGE_LEN, size)]));
+            let prediction = initial.predict_next(&messages(&[(MAX_MESSAGE_LEN, size)]));
             assert!(
-                prediction.max_request() * (prediction.count + 1) <= MAX_VECTORS,
+                prediction.request_limit() * (prediction.count + 1) <= MAX_VECTORS,
                 "{prediction:?}"
             );
         }

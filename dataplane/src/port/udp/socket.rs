@@ -30,8 +30,8 @@ pub struct Options {
 impl Options {
     /// A worker's sockets on this address and port, with eight source ports.
     pub fn on(address: IpAddr, port: u16) -> Self {
-        let bytes = 8 << 20;
-        Self { address, port, workers: 1, sending: 8, receive_bytes: bytes, send_bytes: bytes }
+        let size = 8 << 20;
+        Self { address, port, workers: 1, sending: 8, receive_bytes: size, send_bytes: size }
     }
 }
 
@@ -59,7 +59,7 @@ pub enum Error {
 pub struct Sockets {
     pub(super) local: SocketAddr,
     pub(super) receive_fd: OwnedFd,
-    pub(super) sending: Vec<OwnedFd>,
+    pub(super) send_fds: Vec<OwnedFd>,
 }
 
 impl Sockets {
@@ -67,8 +67,8 @@ impl Sockets {
     /// [`Port::descriptors`](crate::port::Port::descriptors); `None` if there are too few.
     pub fn taken_over(local: SocketAddr, sockets: Vec<OwnedFd>) -> Option<Self> {
         let mut sockets = sockets.into_iter();
-        let (receive_fd, sending) = (sockets.next()?, Vec::from_iter(sockets));
-        (!sending.is_empty()).then_some(Self { local, receive_fd, sending })
+        let (receive_fd, send_fds) = (sockets.next()?, Vec::from_iter(sockets));
+        (!send_fds.is_empty()).then_some(Self { local, receive_fd, send_fds })
     }
 }
 
@@ -99,8 +99,8 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
 /// Opens the sending sockets of a worker that receives by `receive_fd`: a socket, or a queue of the
 /// TAP behind a VXLAN device.
 pub fn with_senders(options: &Options, receive_fd: OwnedFd) -> Result<Sockets, Error> {
-    let sending = (0..options.sending).map(|_| open_sender(options)).collect::<Result<_, _>>()?;
-    Ok(Sockets { local: SocketAddr::new(options.address, options.port), receive_fd, sending })
+    let send_fds = (0..options.sending).map(|_| open_sender(options)).collect::<Result<_, _>>()?;
+    Ok(Sockets { local: SocketAddr::new(options.address, options.port), receive_fd, send_fds })
 }
 
 fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> {

@@ -132,11 +132,11 @@ fn describe(Incoming { len, is_truncated, source, control }: Incoming<'_, SockAd
 /// Sends messages: see [`mmsg::send`].
 #[inline]
 pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<usize, Errno> {
-    mmsg::send(socket, messages.iter().map(outgoing))
+    mmsg::send(socket, messages.iter().map(to_outgoing))
 }
 
 #[inline(always)]
-fn outgoing<'a>(message: &Message<'a>) -> Outgoing<'a> {
+fn to_outgoing<'a>(message: &Message<'a>) -> Outgoing<'a> {
     let mut control = Control::EMPTY;
     if message.is_batch() {
         #[expect(clippy::cast_possible_truncation, reason = "a datagram is below 64 KiB")]

@@ -23,7 +23,7 @@ const MAX_SLICES: usize = 256;
 
 /// The maximum number of datagrams per message. Later kernels allow twice as many, but only small
 /// datagrams would then fit [`MAX_BATCH_BYTES`].
-const MAX_BATCH: usize = 64;
+const MAX_GSO_SEGMENTS: usize = 64;
 
 /// The maximum payload of one message: an IP packet's limit, less its headers.
 const MAX_BATCH_BYTES: usize = 65_000;
@@ -36,7 +36,7 @@ const MAX_BATCH_BYTES: usize = 65_000;
 pub(super) struct Sender {
     sockets: Vec<OwnedFd>,
     /// The number of sockets that flows are spread over.
-    flow_sockets: usize,
+    flow_socket_count: usize,
     /// The port of an additional socket, which sends only packets with this source port.
     fixed_port: Option<u16>,
     /// Whether the kernel supports UDP GSO on this route.
@@ -45,7 +45,7 @@ pub(super) struct Sender {
 
 impl Sender {
     pub(super) fn new(sockets: Vec<OwnedFd>) -> Self {
-        Self { flow_sockets: sockets.len(), sockets, fixed_port: None, has_gso: true }
+        Self { flow_socket_count: sockets.len(), sockets, fixed_port: None, has_gso: true }
     }
 
     /// Sends packets with this source port on a socket that is bound to it.
@@ -56,7 +56,7 @@ impl Sender {
 
     /// The sockets given to [`Sender::new`], in order.
     pub(super) fn sockets(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.sockets[..self.flow_sockets].iter().map(AsFd::as_fd)
+        self.sockets[..self.flow_socket_count].iter().map(AsFd::as_fd)
     }
 
     /// Sends all of `packets`, in order within each flow, and frees their frames.
@@ -69,7 +69,7 @@ impl Sender {
                 continue;
             };
             let socket = self.socket_for(address.source_port);
-            let mut rest = &packet.data()[address.len..];
+            let mut rest = &packet.data()[address.headers_len..];
             let size =
                 if packet.offload.is_super() { packet.offload.gso_size.into() } else { rest.len() };
             loop {
@@ -94,7 +94,7 @@ impl Sender {
             return;
         }
         let mut payloads = ArrayVec::new();
-        plan.gather(&mut payloads);
+        plan.group_slices(&mut payloads);
         for socket in 0..self.sockets.len() {
             let mut messages = ArrayVec::<_, MESSAGES>::new();
             let planned = plan.messages.iter().filter(|planned| planned.socket == socket);
@@ -131,13 +131,13 @@ impl Sender {
     ) {
         let lacks_gso = matches!(error, Errno::INVAL | Errno::IO);
         if !message.is_batch() || !(lacks_gso || error == Errno::MSGSIZE) {
-            return count_failure(refused, counts(message), error);
+            return count_failure(refused, message_counts(message), error);
         }
         for payload in message.datagrams() {
             let datagram = Message { payloads: &[IoSlice::new(payload)], ..*message };
             match system::send(self.sockets[socket].as_fd(), &[datagram]) {
                 Ok(_) => self.has_gso &= !lacks_gso,
-                Err(error) => count_failure(refused, counts(&datagram), error),
+                Err(error) => count_failure(refused, message_counts(&datagram), error),
             }
         }
     }
@@ -145,13 +145,13 @@ impl Sender {
     #[inline(always)]
     fn socket_for(&self, source_port: u16) -> usize {
         if Some(source_port) == self.fixed_port {
-            return self.flow_sockets;
+            return self.flow_socket_count;
         }
-        usize::from(source_port) % self.flow_sockets.max(1)
+        usize::from(source_port) % self.flow_socket_count.max(1)
     }
 }
 
-fn counts(message: &Message<'_>) -> Counts {
+fn message_counts(message: &Message<'_>) -> Counts {
     let bytes = message.datagrams().map(|payload| payload.len() + message.headers);
     Counts { packets: message.datagrams().count() as u64, bytes: bytes.sum::<usize>() as u64 }
 }
@@ -169,12 +169,12 @@ struct SendPlan<'a> {
 #[derive(Clone, Copy)]
 struct PlannedMessage {
     socket: usize,
-    address: OuterHeaders,
+    outer_headers: OuterHeaders,
     /// Bytes of each payload but the last.
     size: usize,
     /// The number of payload bytes that may still be added.
-    room: usize,
-    slices: usize,
+    bytes_left: usize,
+    slice_count: usize,
     /// The index of the message's first I/O slice in the array that holds the slices of all messages.
     first_slice: usize,
 }
@@ -201,14 +201,14 @@ impl<'a> SendPlan<'a> {
         let last = messages.iter().rposition(|message| message.has_destination(socket, address));
         let index = last.filter(|&last| messages[last].accepts(address.traffic_class, size));
         let index = index.unwrap_or_else(|| {
-            let limit = if has_gso { MAX_BATCH_BYTES.min(MAX_BATCH * size) } else { 0 };
-            let (address, room) = (*address, limit.max(size));
+            let limit = if has_gso { MAX_BATCH_BYTES.min(MAX_GSO_SEGMENTS * size) } else { 0 };
+            let (outer_headers, bytes_left) = (*address, limit.max(size));
             messages.push(PlannedMessage {
                 socket,
-                address,
+                outer_headers,
                 size,
-                room,
-                slices: 0,
+                bytes_left,
+                slice_count: 0,
                 first_slice: 0,
             });
             messages.len() - 1
@@ -219,10 +219,10 @@ impl<'a> SendPlan<'a> {
     }
 
     /// Copies the payload slices into `payloads`, ordered so that those of each message are adjacent.
-    fn gather(&mut self, payloads: &mut ArrayVec<IoSlice<'a>, MAX_SLICES>) {
+    fn group_slices(&mut self, payloads: &mut ArrayVec<IoSlice<'a>, MAX_SLICES>) {
         let mut end = 0;
         for message in &mut self.messages {
-            end += message.slices;
+            end += message.slice_count;
             message.first_slice = end;
         }
         payloads.extend(self.slices.iter().map(|_| IoSlice::new(&[])));
@@ -237,13 +237,13 @@ impl PlannedMessage {
     /// Whether packets with these headers have the message's socket and destination.
     #[inline(always)]
     fn has_destination(&self, socket: usize, address: &OuterHeaders) -> bool {
-        self.socket == socket && self.address.to == address.to
+        self.socket == socket && self.outer_headers.to == address.to
     }
 
     #[inline(always)]
     fn accepts(&self, traffic_class: u8, size: usize) -> bool {
-        (1..=self.size.min(self.room)).contains(&size)
-            && traffic_class == self.address.traffic_class
+        (1..=self.size.min(self.bytes_left)).contains(&size)
+            && traffic_class == self.outer_headers.traffic_class
     }
 
     /// Adds as many payloads of `size` bytes as fit, out of `available` bytes, and returns their
@@ -254,21 +254,21 @@ impl PlannedMessage {
         let len = if is_last || size == available {
             size
         } else {
-            available.min(self.room) / size * size
+            available.min(self.bytes_left) / size * size
         };
-        self.room = if is_last { 0 } else { self.room - len };
-        self.slices += 1;
+        self.bytes_left = if is_last { 0 } else { self.bytes_left - len };
+        self.slice_count += 1;
         len
     }
 
     #[inline(always)]
     fn message<'a>(&'a self, payloads: &'a [IoSlice<'a>]) -> Message<'a> {
         Message {
-            to: &self.address.to,
-            traffic_class: self.address.traffic_class,
-            headers: self.address.len,
+            to: &self.outer_headers.to,
+            traffic_class: self.outer_headers.traffic_class,
+            headers: self.outer_headers.headers_len,
             size: self.size,
-            payloads: &payloads[self.first_slice..][..self.slices],
+            payloads: &payloads[self.first_slice..][..self.slice_count],
         }
     }
 }

@@ -61,7 +61,7 @@ impl Deployment {
             let mut plan = Plan::new(&format!("{name}-"), underlay).host(kind, 1).host(kind, 3);
             let is_encrypted = hosts == HostLayout::Encrypted && kind == HostKind::Heddle;
             plan.encryption = is_encrypted.then_some(Encryption::Agreed);
-            plan.kind = Kind::of_containers(is_encrypted);
+            plan.kind = Kind::plugin_default(is_encrypted);
             plan.settings.more = service_table();
             let topology = Topology::start(context.lab, &context.options.heddle, plan)?;
             let (containers, switches) = topology.into_parts();
@@ -83,9 +83,9 @@ impl Deployment {
             return Ok(Self { containers, switches: Vec::new() });
         }
         let host = lab.container(name)?;
-        let mut config = network::host_table(lab, &host, &[]) + &WEB.tables(&[]);
+        let mut config = network::host_toml(lab, &host, &[]) + &WEB.tables(&[]);
         for (member, container) in CONTAINER_INDICES.into_iter().zip(&containers) {
-            config += &network::port(&WEB, Kind::of_containers(false), member, container);
+            config += &network::port(&WEB, Kind::plugin_default(false), member, container);
         }
         let switch =
             Switch::start(lab, &host, &context.options.heddle, &(config + &service_table()))?;

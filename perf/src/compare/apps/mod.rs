@@ -25,7 +25,7 @@ struct Workload {
     /// Whether the veth between the hosts keeps TSO and checksum offload, to resemble a server's NIC.
     has_underlay_offloads: bool,
     /// The target ratios to the kernel, in the order of [`HostLayout::ALL`].
-    targets: [f64; 3],
+    target_ratios: [f64; 3],
 }
 
 const WORKLOADS: [Workload; 7] = {
@@ -43,8 +43,8 @@ const WORKLOADS: [Workload; 7] = {
 };
 
 impl Workload {
-    const fn new(name: &'static str, program: Program, targets: [f64; 3]) -> Self {
-        Self { name, program, has_cpu_load: false, has_underlay_offloads: false, targets }
+    const fn new(name: &'static str, program: Program, target_ratios: [f64; 3]) -> Self {
+        Self { name, program, has_cpu_load: false, has_underlay_offloads: false, target_ratios }
     }
 
     const fn with_cpu_load(self) -> Self {
@@ -59,20 +59,20 @@ impl Workload {
 /// A row of the benchmark's report: one workload on one layout of hosts.
 struct Row {
     name: String,
-    hosts: HostLayout,
+    layout: HostLayout,
     workload: &'static Workload,
-    target: f64,
+    target_ratio: f64,
 }
 
 /// All rows, in the report's order. A single host has no underlay, and so no row with underlay offloads.
 fn rows() -> impl Iterator<Item = Row> {
-    let rows = HostLayout::ALL.into_iter().enumerate().flat_map(|(column, hosts)| {
+    let rows = HostLayout::ALL.into_iter().enumerate().flat_map(|(column, layout)| {
         WORKLOADS.iter().map(move |workload| {
-            let name = format!("{}: {}", hosts.name(), workload.name);
-            Row { name, hosts, workload, target: workload.targets[column] }
+            let name = format!("{}: {}", layout.name(), workload.name);
+            Row { name, layout, workload, target_ratio: workload.target_ratios[column] }
         })
     });
-    rows.filter(|row| row.hosts != HostLayout::One || !row.workload.has_underlay_offloads)
+    rows.filter(|row| row.layout != HostLayout::One || !row.workload.has_underlay_offloads)
 }
 
 pub(super) fn row_names() -> impl Iterator<Item = String> {
@@ -80,7 +80,7 @@ pub(super) fn row_names() -> impl Iterator<Item = String> {
 }
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    table.note(
+    table.add_note(
         "A client reaches three replicas through a virtual IP; on an overlay they are on another \
          host. The kernel has a bridge, VXLAN between hosts, and DNAT in the client's namespace, \
          and never encrypts. The wire is a veth, without offloads unless the row says otherwise. \
@@ -90,8 +90,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     for row in rows().filter(|row| context.selection.has_row(&row.name)) {
         selected.extend(table.available(&row.name, row.workload.program.require())?.map(|()| row));
     }
-    for rows in selected.chunk_by(|row, next| row.hosts == next.hosts) {
-        let hosts = rows[0].hosts;
+    for rows in selected.chunk_by(|row, next| row.layout == next.layout) {
+        let hosts = rows[0].layout;
         // The deployments of heddle and of the kernel, without and with offloads on the underlay.
         let mut deployments = [None, None];
         for row in rows {
@@ -120,15 +120,15 @@ fn measure_row(
     context.show_progress(&row.name);
     let Workload { program, has_cpu_load, .. } = *row.workload;
     let start = |side: &Deployment| RunningPrograms::start(context.lab, program, &side.service());
-    let loads = [(HEDDLE, start(heddle)?), (KERNEL, start(kernel)?)];
+    let running_programs = [(HEDDLE, start(heddle)?), (KERNEL, start(kernel)?)];
     let (quantity, unit, cost_unit, cost_scale) = match program {
         Program::LargeFiles => ("throughput", "Gbit/s", "Gbit", 1.0),
         _ => ("requests", "/s", "million requests", 1e6),
     };
     with_spinners(has_cpu_load, || {
-        context.interleaved(loads.len()).try_for_each(|index| {
-            let (subject, load) = &loads[index];
-            let sample = load.run(context.time(), context.cancel)?;
+        context.run_order(running_programs.len()).try_for_each(|index| {
+            let (subject, load) = &running_programs[index];
+            let sample = load.run(context.tcp_duration(), context.cancel)?;
             let seconds = sample.cpu_seconds / sample.work * cost_scale;
             let cpu = (!has_cpu_load && seconds.is_finite())
                 .then(|| Cost { seconds, per: cost_unit.to_owned() });
@@ -138,26 +138,26 @@ fn measure_row(
             Ok::<_, Error>(())
         })
     })?;
-    for (subject, load) in loads {
+    for (subject, load) in running_programs {
         if let Some(failures) = load.finish()
             && let Some(figure) = table.figure(&row.name, quantity, subject)
         {
             figure.disturbed = Some(failures);
         }
     }
-    table.target(&row.name, quantity, KERNEL, row.target);
+    table.set_target(&row.name, quantity, KERNEL, row.target_ratio);
     Ok(())
 }
 
 /// Runs `work`. With `has_cpu_load`, one busy-looping thread per core runs meanwhile. Threads are used because the scheduler treats them like
 /// processes, and they cannot outlive the benchmark.
 fn with_spinners<T>(has_cpu_load: bool, work: impl FnOnce() -> T) -> T {
-    let count =
+    let spinner_count =
         if has_cpu_load { thread::available_parallelism().map_or(1, usize::from) } else { 0 };
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
-        for _ in 0..count {
+        for _ in 0..spinner_count {
             // Do not use `spin_loop`: a hypervisor would treat its PAUSE instruction as a reason to deschedule the vCPU.
             scope.spawn(|| while !std::hint::black_box(&stop).load(Ordering::Relaxed) {});
         }

@@ -106,7 +106,7 @@ impl Program {
     }
 
     /// The client's command. Its limit of an hour or of 100 million requests ends the client if this process is killed.
-    fn client(self, address: IpAddr) -> Command {
+    fn client_command(self, address: IpAddr) -> Command {
         let connections = match self {
             Self::KeepAlive => 32,
             Self::NewConnections(count) => count,
@@ -151,15 +151,15 @@ impl RunningPrograms {
                 Ok(client.netns().run(connect)?)
             })?;
         }
-        let client = Daemon::spawn(lab, client.netns(), program.client(*address))?;
-        let mut load = Self { program, client, servers };
-        let writes_before = load.server_writes();
+        let client = Daemon::spawn(lab, client.netns(), program.client_command(*address))?;
+        let mut programs = Self { program, client, servers };
+        let writes_before = programs.server_writes();
         lab.cancel().poll("the first responses", POLL_INTERVAL, START_TIMEOUT, &mut || {
-            load.client.check()?;
-            Ok(load.server_writes() > writes_before + 16)
+            programs.client.check()?;
+            Ok(programs.server_writes() > writes_before + 16)
         })?;
-        load.pause(lab.cancel())?;
-        Ok(load)
+        programs.pause(lab.cancel())?;
+        Ok(programs)
     }
 
     /// Resumes the client for a warm-up and a measurement of length `time`, and then suspends it.

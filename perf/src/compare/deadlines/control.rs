@@ -74,7 +74,7 @@ pub(super) fn metrics_scrape_time(rig: &Rig<'_>) -> Result<Duration, Error> {
 pub(super) fn start_time_with_many_networks(rig: &Rig<'_>) -> Result<Duration, Error> {
     let network = |number: u32| {
         let subnets = format!("[\"10.{}.{}.0/24\"]", 1 + number / 256, number % 256);
-        network::table(&format!("n{number}"), "bridge", &subnets)
+        network::network_toml(&format!("n{number}"), "bridge", &subnets)
     };
     let (tables, started) = ((0..NETWORKS).map(network).collect::<String>(), Instant::now());
     let _host = Host::start(rig, Port::Created(Kind::VethByPacketSockets), &tables)?;
@@ -101,7 +101,7 @@ fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Dura
 /// The TOML tables of the network `large` and its in-memory ports.
 fn large_network(driver: &str, ports: u32) -> String {
     let ports = (0..ports).map(|port| network::memory_port("large", &format!("m{port}")));
-    network::table("large", driver, "[\"10.1.0.0/16\"]") + &ports.collect::<String>()
+    network::network_toml("large", driver, "[\"10.1.0.0/16\"]") + &ports.collect::<String>()
 }
 
 fn peers_and_remotes() -> String {

@@ -35,14 +35,14 @@ pub(super) fn time_driver_calls(rig: &Rig<'_>, figures: &mut Results<'_, '_>) ->
         ["timed", "heddle"].map(|name| machine.path(&format!("/run/docker/plugins/{name}.sock")));
     let proxy = PluginProxy::start(&timed, &plugin).map_err(|e| Error::file("bind", &timed, e))?;
     machine.run("docker network create --driver timed timed")?;
-    let containers = if figures.is_quick { 20 } else { 50 };
+    let container_count = if figures.is_quick { 20 } else { 50 };
     for (workload, concurrency) in [("one container at a time", 1), ("4 containers at a time", 4)] {
         proxy.take_completed();
-        let each = format!("seq {containers} | xargs -P {concurrency} -I N docker");
+        let xargs_prefix = format!("seq {container_count} | xargs -P {concurrency} -I N docker");
         machine.run(&format!(
-            "{each} run --detach --name cN --network timed --publish 80 web sleep 600"
+            "{xargs_prefix} run --detach --name cN --network timed --publish 80 web sleep 600"
         ))?;
-        machine.run(&format!("{each} rm --force cN"))?;
+        machine.run(&format!("{xargs_prefix} rm --force cN"))?;
         let calls = proxy.take_completed();
         let p99 =
             |calls: Vec<&Call>| percentile(99, calls.len(), &mut |index| Ok(calls[index].duration));

@@ -11,7 +11,7 @@ use crate::lab::Error;
 use crate::lab::network::{self, Kind};
 use crate::lab::peers::NETWORK;
 
-const KIND: Kind = Kind::VethByPacketSockets;
+const PORT_KIND: Kind = Kind::VethByPacketSockets;
 /// UDP sockets per container. Each sends to every socket of the next container, so four containers have 44,100 flows.
 const SOCKETS_PER_CONTAINER: u16 = 105;
 const SENDER_INDICES: [u8; 4] = [2, 3, 4, 5];
@@ -34,10 +34,10 @@ pub(super) fn config_change_time(rig: &Rig<'_>) -> Result<Duration, Error> {
     let (mut containers, mut tables) = (Vec::new(), IDLE_SERVICE.to_owned());
     for member in SENDER_INDICES {
         let container = containers.push_mut(rig.lab.container(&format!("sender{member}"))?);
-        tables += &network::port(&NETWORK, KIND, member, container);
+        tables += &network::port(&NETWORK, PORT_KIND, member, container);
         tables += if member % 2 == 0 { "acl = [\"allow any\"]\n" } else { "" };
     }
-    let host = Host::start(rig, Port::Created(KIND), &tables)?;
+    let host = Host::start(rig, Port::Created(PORT_KIND), &tables)?;
     let mut sockets = Vec::new();
     for (container, member) in containers.iter().zip(SENDER_INDICES) {
         let first = SocketAddr::new(NETWORK.member_ips(member)[0], 20_000);

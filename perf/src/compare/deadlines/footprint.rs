@@ -9,9 +9,9 @@ use crate::lab::Error;
 #[derive(Clone, Copy, Default, Debug, PartialEq)]
 pub(super) struct Memory {
     /// Resident pages, and the whole of mapped BPF arrays. The pages of the executable and its libraries count in full.
-    pub(super) resident: f64,
-    /// The anonymous part of `resident`.
-    pub(super) anonymous: f64,
+    pub(super) resident_mib: f64,
+    /// The anonymous part of `resident_mib`.
+    pub(super) anonymous_mib: f64,
 }
 
 pub(super) fn memory(pid: u32) -> Result<Memory, Error> {
@@ -28,9 +28,9 @@ fn parse(smaps: &str) -> Memory {
         let size =
             words.next().and_then(|kib| kib.parse::<f64>().ok()).unwrap_or_default() / 1024.0;
         match key {
-            "Size:" if is_bpf => memory.resident += size,
-            "Rss:" if !is_bpf => memory.resident += size,
-            "Anonymous:" => memory.anonymous += size,
+            "Size:" if is_bpf => memory.resident_mib += size,
+            "Rss:" if !is_bpf => memory.resident_mib += size,
+            "Anonymous:" => memory.anonymous_mib += size,
             _ if key.ends_with(':') => {}
             _ => is_bpf = line.ends_with("anon_inode:bpf-map"),
         }
@@ -46,6 +46,6 @@ mod tests {
     fn bpf_maps_are_counted_by_size() {
         let smaps = "1000-9000 rw-s 00000000 00:10 67   anon_inode:bpf-map\nSize: 8192 kB\nRss: 1024 kB\n\
                      a000-f000 rw-p 00000000 00:00 0\nSize: 4096 kB\nRss: 3072 kB\nAnonymous: 2048 kB\n";
-        assert_eq!(parse(smaps), Memory { resident: 11.0, anonymous: 2.0 });
+        assert_eq!(parse(smaps), Memory { resident_mib: 11.0, anonymous_mib: 2.0 });
     }
 }

@@ -11,7 +11,7 @@ use crate::lab::network::Kind;
 use crate::pipeline::measure::on_core;
 
 /// The time of the last frame in the replayed capture.
-const CAPTURE_LENGTH: Duration = Duration::from_millis(300);
+const CAPTURE_DURATION: Duration = Duration::from_millis(300);
 
 /// The time in which 10,007 frames cross the in-memory pipeline.
 pub(super) fn in_memory_transfer_time(rig: &Rig<'_>) -> Result<Duration, Error> {
@@ -22,14 +22,14 @@ pub(super) fn in_memory_transfer_time(rig: &Rig<'_>) -> Result<Duration, Error> 
 
 /// How late the last frame of a capture is sent, at the original speed or at four times that.
 pub(super) fn replay_delay(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let frames = [Duration::ZERO, CAPTURE_LENGTH].map(|time| (time, [2; 64]));
+    let frames = [Duration::ZERO, CAPTURE_DURATION].map(|time| (time, [2; 64]));
     let capture = pcap(frames.into_iter()).map_err(|error| Error::Shown(error.to_string()))?;
     longest([1.0, 4.0], |speed| {
         let replay =
             Replay::read(&*capture, speed).map_err(|error| Error::Shown(error.to_string()))?;
         let mut bench = Bench::in_memory(rig.cores[1], Source::Replay(replay))?;
         let run = run(rig, &mut bench, Plan { rate: None, burst: 1, amount: Amount::Frames(2) })?;
-        Ok(Duration::from_secs_f64(run.seconds).saturating_sub(CAPTURE_LENGTH.div_f64(speed)))
+        Ok(Duration::from_secs_f64(run.seconds).saturating_sub(CAPTURE_DURATION.div_f64(speed)))
     })
 }
 

@@ -28,7 +28,7 @@ pub(super) enum Port {
 /// The time from process start to the first packet: the best of five starts, after a crash or a stop.
 pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
-    let probes = host.probes(NETWORK.member_ips(1))?;
+    let probes = host.start_probes(NETWORK.member_ips(1))?;
     longest(SHUTDOWNS, |shutdown| {
         percentile(0, 5, &mut |_| {
             host.shut_down(shutdown)?;
@@ -47,7 +47,7 @@ pub(super) fn restart_time(rig: &Rig<'_>, port: Port) -> Result<Duration, Error>
 /// The longest forwarding pause in three hot restarts.
 pub(super) fn upgrade_pause(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
-    let _traffic = host.probes(NETWORK.member_ips(1))?;
+    let _traffic = host.start_probes(NETWORK.member_ips(1))?;
     longest(&mut host.switch, |switch| longest(0..3, |_| rig.upgrade(&host.api, switch)))
 }
 
@@ -69,7 +69,7 @@ pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
 fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2], Duration), Error> {
     let mut host = Host::start(rig, Port::Created(Kind::VethByPacketSockets), "")?;
     let probes =
-        host.probes([[239, 67, 67, 67].into(), [0xff05, 0, 0, 0, 0, 0, 0, 0x67].into()])?;
+        host.start_probes([[239, 67, 67, 67].into(), [0xff05, 0, 0, 0, 0, 0, 0, 0x67].into()])?;
     host.shut_down(Switch::kill)?;
     host.launch()?;
     let ready_at = Instant::now();
@@ -164,7 +164,7 @@ impl<'a> Host<'a> {
     /// Starts heddle with `extra_config` at the end of its configuration, and waits until it forwards.
     pub(super) fn start(rig: &'a Rig<'a>, port: Port, extra_config: &str) -> Result<Self, Error> {
         let mut host = Self::new(rig)?;
-        let ports = [host.port(port, 0)?, host.port(port, 1)?].concat();
+        let ports = [host.prepare_port(port, 0)?, host.prepare_port(port, 1)?].concat();
         host.config += &(NETWORK.tables(&[]) + &ports + extra_config);
         host.launch()?;
         rig.reach(&host.testbed.pair(false))?;
@@ -174,12 +174,12 @@ impl<'a> Host<'a> {
     fn new(rig: &'a Rig<'a>) -> Result<Self, Error> {
         let testbed = Testbed::new(&rig.lab, rig.heddle, "site", rig.cores[1])?;
         let host = rig.lab.container("host")?;
-        let config = network::host_table(&rig.lab, &host, &[]) + "memory = \"128MiB\"\n";
+        let config = network::host_toml(&rig.lab, &host, &[]) + "memory = \"128MiB\"\n";
         Ok(Self { rig, switch: None, config, testbed, api: network::api(&rig.lab, &host), host })
     }
 
     /// Prepares a container's device, and returns its `[[port]]` table for the configuration file.
-    fn port(&self, port: Port, member: u8) -> Result<String, Error> {
+    fn prepare_port(&self, port: Port, member: u8) -> Result<String, Error> {
         let container = &self.testbed.containers[usize::from(member)];
         let io = match port {
             Port::Created(kind) => return Ok(network::port(&NETWORK, kind, member, container)),
@@ -214,7 +214,7 @@ impl<'a> Host<'a> {
         self.switch.take().map_or(Ok(()), shutdown)
     }
 
-    fn probes(&self, [ipv4, ipv6]: [IpAddr; 2]) -> Result<[Probe; 2], Error> {
+    fn start_probes(&self, [ipv4, ipv6]: [IpAddr; 2]) -> Result<[Probe; 2], Error> {
         let start = |address| Probe::start(self.rig, &Pair { address, ..self.testbed.pair(false) });
         Ok([start(ipv4)?, start(ipv6)?])
     }

@@ -110,7 +110,7 @@ impl Results<'_, '_> {
         let workload = format!("{}: {workload}", self.group);
         self.table.add(&workload, HEDDLE, Reading::new(quantity, unit, Better::Lower, value));
         if let Some(target) = target {
-            self.table.target(&workload, quantity, HEDDLE, target);
+            self.table.set_target(&workload, quantity, HEDDLE, target);
         }
     }
 
@@ -132,12 +132,12 @@ pub(super) fn measure(
     table: &mut Table<'_>,
 ) -> Result<Vec<String>, Error> {
     let mut failures = Vec::new();
-    let mut repeat = |group, name: &str, repeats: usize, measure: &Measure<'_>| {
+    let mut run_repeats = |group, name: &str, repeats: usize, measure: &Measure<'_>| {
         context.show_progress(name);
-        let figures = &mut Results { group, is_quick: context.options.quick, table };
-        let result = (0..repeats.min(context.length.repeats)).try_for_each(|_| {
+        let results = &mut Results { group, is_quick: context.options.quick, table };
+        let result = (0..repeats.min(context.budget.repeats)).try_for_each(|_| {
             let lab = Lab::new(context.cancel.clone())?;
-            measure(&Rig { lab, heddle: &context.options.heddle, cores: context.cores }, figures)?;
+            measure(&Rig { lab, heddle: &context.options.heddle, cores: context.cores }, results)?;
             context.cancel.check()
         });
         match result {
@@ -149,12 +149,12 @@ pub(super) fn measure(
     };
     let is_selected = |group| context.options.selects(group);
     for &(group, workload, target, measure) in ROWS.iter().filter(|row| is_selected(row.0)) {
-        repeat(group, &format!("{group}: {workload}"), usize::MAX, &|rig, figures| {
+        run_repeats(group, &format!("{group}: {workload}"), usize::MAX, &|rig, figures| {
             measure(rig).map(|time| figures.add_time(workload, time, Some(target.into())))
         })?;
     }
     for (group, repeats, measure) in SCENARIOS.into_iter().filter(|row| is_selected(row.0)) {
-        repeat(group, group, repeats, &measure)?;
+        run_repeats(group, group, repeats, &measure)?;
     }
     Ok(failures)
 }

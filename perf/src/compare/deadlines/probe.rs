@@ -18,7 +18,7 @@ pub(super) struct Probe(Arc<Mutex<Vec<Instant>>>);
 impl Probe {
     /// Starts a flow to the pair's address, which may be a multicast group, and waits for its first arrival.
     pub(super) fn start(rig: &Rig<'_>, pair: &Pair<'_>) -> Result<Self, Error> {
-        let (client, server, address) = open(pair)?;
+        let (client, server, address) = open_sockets(pair)?;
         let probe = Self(Arc::default());
         let arrivals = Arc::downgrade(&probe.0);
         thread::spawn(move || {
@@ -56,7 +56,7 @@ impl Probe {
 }
 
 /// The non-blocking sockets of the client and the server, and the destination.
-fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
+fn open_sockets(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
     let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
     let bind = || -> std::io::Result<UdpSocket> {
         let socket = UdpSocket::bind(wildcard)?;

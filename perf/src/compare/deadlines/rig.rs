@@ -34,7 +34,7 @@ impl Rig<'_> {
     }
 
     pub(super) fn show(&self, api: &Path, topic: &str) -> Result<Value, Error> {
-        query::topic(self.heddle, api, topic)
+        query::show_json(self.heddle, api, topic)
     }
 
     /// Polls until `condition` returns true, and returns the elapsed time.

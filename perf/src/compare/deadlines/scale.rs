@@ -48,7 +48,7 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()
         .try_for_each(|host| scale.wait_for(host, ["cluster", "members"], hosts, is_alive))?;
     figures.add_time(&format!("{hosts} hosts join"), started.elapsed(), None);
     let started = Instant::now();
-    let endpoints = scale.attach()?;
+    let endpoints = scale.attach_all()?;
     figures.add_time("all attach and have keys", started.elapsed(), None);
     scale.create_service()?;
     thread::sleep(SETTLING_TIME);
@@ -67,14 +67,14 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<()
 
 impl LargeCluster<'_> {
     /// Gives each host a container, and waits until all pairs of hosts have negotiated ESP keys.
-    fn attach(&self) -> Result<Vec<Endpoint>, Error> {
+    fn attach_all(&self) -> Result<Vec<Endpoint>, Error> {
         self.cluster
             .run(0, "network create web --driver overlay --encrypted --subnet 10.0.0.0/16")?;
         let (hosts, mut endpoints): (Vec<_>, _) = ((0..self.hosts).collect(), Vec::new());
         for batch in hosts.chunks(CONCURRENT_JOINS) {
             endpoints.extend(concurrently(batch, |&host| {
-                let mut is_known = || Ok(self.cluster.run(host, "network ls")?.contains("web"));
-                self.rig.wait_long("the network", &mut is_known)?;
+                let mut has_network = || Ok(self.cluster.run(host, "network ls")?.contains("web"));
+                self.rig.wait_long("the network", &mut has_network)?;
                 self.add_container(host, &format!("web-{host}"))
             })?);
             let has_key = |peer: &Value| peer["cipher"].is_string();
@@ -102,14 +102,14 @@ impl LargeCluster<'_> {
         workers.sort_by(f64::total_cmp);
         let cpu = ("CPU", "% of a core");
         figures.add("idle worker, median", cpu, workers[workers.len() / 2], None);
-        figures.add("idle worker, highest", cpu, highest(workers.iter().copied()), Some(0.5));
-        figures.add("idle manager, highest", cpu, highest(managers.iter().copied()), Some(0.5));
+        figures.add("idle worker, highest", cpu, maximum(workers.iter().copied()), Some(0.5));
+        figures.add("idle manager, highest", cpu, maximum(managers.iter().copied()), Some(0.5));
         let memory = pids.into_iter().map(footprint::memory).collect::<Result<Vec<_>, _>>()?;
         let mut add = |workload, part: fn(&Memory) -> f64, target| {
-            figures.add(workload, ("memory", "MiB"), highest(memory.iter().map(part)), target);
+            figures.add(workload, ("memory", "MiB"), maximum(memory.iter().map(part)), target);
         };
-        add("resident, highest", |host| host.resident, Some(64.0));
-        add("of that anonymous", |host| host.anonymous, None);
+        add("resident, highest", |host| host.resident_mib, Some(64.0));
+        add("of that anonymous", |host| host.anonymous_mib, None);
         Ok(())
     }
 
@@ -171,6 +171,6 @@ impl LargeCluster<'_> {
     }
 }
 
-fn highest(values: impl Iterator<Item = f64>) -> f64 {
+fn maximum(values: impl Iterator<Item = f64>) -> f64 {
     values.fold(0.0, f64::max)
 }

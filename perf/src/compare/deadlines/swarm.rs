@@ -18,12 +18,12 @@ use crate::lab::machine::Machine;
 use crate::threads::concurrently;
 
 const NODES: usize = 4;
-const WORKER: usize = 3;
+const WORKER_INDEX: usize = 3;
 /// The delay between a node's failure and the service update that starts new tasks.
 const UPDATE_DELAY: Duration = Duration::from_secs(6);
 
 /// The command that creates the test service: one task per node, which replies with its ID and finishes its requests when stopped.
-const SERVICE: &str = "docker service create --detach --no-resolve-image --name front --mode global \
+const CREATE_SERVICE: &str = "docker service create --detach --no-resolve-image --name front --mode global \
     --network web --publish 8080:80 --hostname '{{.Task.ID}}' --update-parallelism 0 \
     --update-order start-first --update-failure-action continue --update-monitor 1s \
     --health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s --health-retries 30 web \
@@ -38,14 +38,14 @@ struct Swarm<'a> {
 pub(super) fn measure(rig: &Rig<'_>, figures: &mut Results<'_, '_>) -> Result<(), Error> {
     let swarm = Swarm::start(rig)?;
     let requests =
-        Requests::start(swarm.lan.hosts[NODES].netns(), (0..NODES).map(server_at).collect())?;
+        Requests::start(swarm.lan.hosts[NODES].netns(), (0..NODES).map(node_address).collect())?;
     for role in ["worker", "leader", "other manager"] {
         swarm.wait_until_healthy(&requests)?;
         let leaders = swarm.leaders()?;
         let victim = match role {
-            "worker" => WORKER,
+            "worker" => WORKER_INDEX,
             "leader" => leaders[0],
-            _ => (0..WORKER).find(|node| !leaders.contains(node)).unwrap_or_default(),
+            _ => (0..WORKER_INDEX).find(|node| !leaders.contains(node)).unwrap_or_default(),
         };
         let [failure_time, task_delay] = swarm.fail_node(victim, &requests)?;
         figures.add_time(&format!("failures after the {role} dies"), failure_time, Some(5000.0));
@@ -64,13 +64,13 @@ impl<'a> Swarm<'a> {
         let manager = &swarm.machines[0];
         manager.run("docker swarm init")?;
         for (node, machine) in swarm.machines.iter().enumerate().skip(1) {
-            let role = if node == WORKER { "worker" } else { "manager" };
+            let role = if node == WORKER_INDEX { "worker" } else { "manager" };
             let token = retry(rig, manager, &format!("docker swarm join-token --quiet {role}"))?;
             machine.run(&format!("docker swarm join --token {token} {}", lan::address(0)))?;
         }
         swarm.wait_for_members()?;
         manager.run("docker network create --driver heddle:swarm --opt encrypted web")?;
-        manager.run(SERVICE).map(|_| swarm)
+        manager.run(CREATE_SERVICE).map(|_| swarm)
     }
 
     /// Isolates the node `victim`, and replaces the tasks on the other nodes. Returns the time until the last failed request started, and
@@ -85,7 +85,7 @@ impl<'a> Swarm<'a> {
         let tasks = concurrently(&survivors, |node| self.next_ready_task(*node, failed_at))?;
         let pairs = tasks
             .iter()
-            .flat_map(|task| survivors.iter().map(move |node| (task, server_at(*node))));
+            .flat_map(|task| survivors.iter().map(move |node| (task, node_address(*node))));
         let task_delay = longest(pairs, |((task, ready_at), server)| {
             let is_from_task = |request: &Request| {
                 request.server == server && request.response.as_ref() == Some(task)
@@ -96,8 +96,9 @@ impl<'a> Swarm<'a> {
             Ok(delay.unwrap_or_default())
         })?;
         thread::sleep(2 * requests::TIMEOUT);
-        let is_failure =
-            |request: &Request| request.response.is_none() && request.server != server_at(victim);
+        let is_failure = |request: &Request| {
+            request.response.is_none() && request.server != node_address(victim)
+        };
         let failures = requests.since(failed_at).into_iter().filter(is_failure);
         let last_failure = failures.map(|request| request.start).max();
         self.lan.isolate(&[])?;
@@ -150,7 +151,7 @@ impl<'a> Swarm<'a> {
                 let members = self.members(node)?;
                 let live_members = members.iter().filter(|member| member["state"] == "alive");
                 let voters = members.iter().filter(|member| member["decides"] == true);
-                Ok((live_members.count(), voters.count()) == (NODES, WORKER))
+                Ok((live_members.count(), voters.count()) == (NODES, WORKER_INDEX))
             };
             self.rig.wait_long("all members and voters", &mut is_complete).map(drop)
         })
@@ -159,10 +160,10 @@ impl<'a> Swarm<'a> {
     /// Waits until each node runs only its task of the last update, and all are served through every node.
     fn wait_until_healthy(&self, requests: &Requests) -> Result<(), Error> {
         self.wait_for_members()?;
-        let list = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
+        let task_query = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
                     --format '{{.ID}} {{.CurrentState}}' front | sed -n 's/ Running.*//p'";
         let mut is_served = || {
-            let task_ids = self.machines[0].run(list).unwrap_or_default();
+            let task_ids = self.machines[0].run(task_query).unwrap_or_default();
             let tasks: BTreeSet<_> = task_ids.lines().map(|id| Some(id.to_owned())).collect();
             let mut responses = BTreeMap::<_, BTreeSet<_>>::new();
             for request in requests.since(SystemTime::now() - Duration::from_secs(3)) {
@@ -184,6 +185,6 @@ impl Drop for Swarm<'_> {
     }
 }
 
-fn server_at(node: usize) -> SocketAddr {
+fn node_address(node: usize) -> SocketAddr {
     SocketAddr::new(lan::address(node), 8080)
 }

@@ -48,7 +48,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     if table.available(VPP, availability)?.is_none() {
         return Ok(());
     }
-    table.note(
+    table.add_note(
         "Batches of 256 with warm caches. VPP's figure is the sum over its worker's nodes, without \
          the packet generator's input and output. VPP has no anti-spoofing, replay window or \
          extended sequence numbers here, and its NAT (nat44-ed) gets UDP in one direction where \
@@ -72,7 +72,7 @@ fn compare(
     let counts = SampleCounts { repeats: 15, packets: PACKETS / 16, sweeps: 0 };
     measure::on_core(context.cores[1], || {
         let mut harness = Harness::new(workload)?;
-        for _ in 0..context.length.repeats {
+        for _ in 0..context.budget.repeats {
             let (parameters, sweep) = ((BATCH, Cache::Hot), &mut Sweep::default());
             let row = measure::row(&mut harness, workload, parameters, counts, sweep)?;
             // The thread that polls VPP must not share its worker's core.
@@ -85,6 +85,6 @@ fn compare(
         }
         Ok::<_, Error>(())
     })??;
-    table.target(workload.name, QUANTITY, VPP, TARGET_RATIO);
+    table.set_target(workload.name, QUANTITY, VPP, TARGET_RATIO);
     Ok(())
 }

@@ -20,7 +20,7 @@ pub(super) const PROGRAMS: [&str; 2] = ["vpp", "vppctl"];
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of free huge pages required to run VPP with huge pages, which heddle's packet memory also uses.
-const HUGE_PAGES: u64 = 512;
+const MIN_HUGE_PAGES: u64 = 512;
 
 /// A configured VPP process. It is paused between measurements, because its worker busy-polls.
 pub(super) struct Vpp {
@@ -55,7 +55,7 @@ impl Vpp {
         }
         for (number, stream) in scenario.streams.iter().enumerate() {
             vpp.stream_name = format!("stream{number}");
-            vpp.add(stream)?;
+            vpp.add_stream(stream)?;
             vpp.send(stream.frames.len())?;
         }
         set_paused(vpp.daemon.pid(), true);
@@ -68,15 +68,15 @@ impl Vpp {
         // Send a shorter, unmeasured round first to warm the CPU caches.
         let runtime = self.send(packets / 4).and_then(|_| self.send(packets));
         set_paused(self.daemon.pid(), true);
-        let Runtime { cycles, sent } = runtime?;
-        if sent != packets as u64 {
-            let message = format!("VPP forwarded {sent} of {packets} packets");
+        let Runtime { cycles, packets_sent } = runtime?;
+        if packets_sent != packets as u64 {
+            let message = format!("VPP forwarded {packets_sent} of {packets} packets");
             return Err(Error::Unavailable(message));
         }
         Ok(cycles / packets as f64)
     }
 
-    fn add(&self, stream: &Stream) -> Result<(), Error> {
+    fn add_stream(&self, stream: &Stream) -> Result<(), Error> {
         let path = self.directory.join("stream.pcap");
         let frames = stream.frames.iter().map(|frame| (Duration::ZERO, frame));
         replay::pcap(frames)
@@ -137,7 +137,7 @@ fn segment_prefix() -> String {
 fn startup_config(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&str>) -> String {
     let (directory, prefix) = (directory.display(), segment_prefix());
     let free_pages = fs::read_to_string("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages");
-    let is_huge = free_pages.unwrap_or_default().trim().parse().unwrap_or(0) >= HUGE_PAGES;
+    let is_huge = free_pages.unwrap_or_default().trim().parse().unwrap_or(0) >= MIN_HUGE_PAGES;
     let page_size = if is_huge { "2M" } else { "default" };
     let plugin =
         plugin.map_or(String::new(), |name| format!("plugin {name}_plugin.so {{ enable }}"));

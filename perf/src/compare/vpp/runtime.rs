@@ -6,7 +6,7 @@ pub(super) struct Runtime {
     /// TSC cycles in all nodes except the packet generator's.
     pub(super) cycles: f64,
     /// Packets that the generator's interfaces have transmitted.
-    pub(super) sent: u64,
+    pub(super) packets_sent: u64,
 }
 
 impl Runtime {
@@ -15,7 +15,7 @@ impl Runtime {
         let worker = text.lines().skip_while(|line| !line.starts_with("Thread 1 "));
         for (name, packets, cycles_each) in worker.filter_map(parse_node_line) {
             if name.starts_with("pg") && name.ends_with("-tx") {
-                runtime.sent += packets;
+                runtime.packets_sent += packets;
             } else if name != "pg-input" {
                 runtime.cycles += packets as f64 * cycles_each;
             }
@@ -49,6 +49,6 @@ mod tests {
                     pg1-output  active  4  1000  0  2.00e0  250.00\n\
                     pg1-tx  active  4  998  0  3.00e1  250.00\n\
                     a-process  any wait  9  0  0  4.00e5  0.00\n";
-        assert_eq!(Runtime::parse(text), Runtime { cycles: 22_000.0, sent: 998 });
+        assert_eq!(Runtime::parse(text), Runtime { cycles: 22_000.0, packets_sent: 998 });
     }
 }

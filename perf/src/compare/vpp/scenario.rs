@@ -26,14 +26,14 @@ pub(super) struct Stream {
     pub(super) frames: Vec<Vec<u8>>,
 }
 
-const BRIDGE: &str = "create bridge-domain 1 learn 1 forward 1 uu-flood 1 flood 1 arp-term 0\n\
+const BRIDGE_COMMANDS: &str = "create bridge-domain 1 learn 1 forward 1 uu-flood 1 flood 1 arp-term 0\n\
                       set interface l2 bridge pg0 1\n";
 
 impl Scenario {
     pub(super) fn of(workload: &Workload) -> Result<Self, Error> {
         let network = workload.network;
         let (plugin, commands, streams) = match network {
-            Network::Clients(count) => (Some("nat"), nat(), vec![datagrams(count)]),
+            Network::Clients(count) => (Some("nat"), nat_commands(), vec![client_stream(count)]),
             _ if network.remote().is_some() => {
                 let inbound = match network {
                     Network::Encap(remote) => Network::Decap(remote),
@@ -46,12 +46,12 @@ impl Scenario {
                 if !network.is_from_peer() {
                     streams.push(stream(workload, network, 0)?);
                 }
-                (Some("vxlan"), tunnel(network.is_sealed()), streams)
+                (Some("vxlan"), tunnel_commands(network.is_sealed()), streams)
             }
             _ => {
                 let streams = [0, 1].map(|port| learning_stream(workload, port));
                 let streams = streams.into_iter().chain([stream(workload, network, 0)]);
-                let commands = format!("{BRIDGE}set interface l2 bridge pg1 1\n");
+                let commands = format!("{BRIDGE_COMMANDS}set interface l2 bridge pg1 1\n");
                 (None, commands, streams.collect::<Result<_, _>>()?)
             }
         };
@@ -66,10 +66,10 @@ impl Scenario {
     }
 }
 
-fn tunnel(is_encrypted: bool) -> String {
+fn tunnel_commands(is_encrypted: bool) -> String {
     let (peer, next_hop) = (overlay::address(TUNNEL.0), MACS[1]);
     let vxlan = format!(
-        "{BRIDGE}set interface ip address pg1 {LOCAL_VTEP}/15\nset ip neighbor pg1 {peer} {next_hop}\n\
+        "{BRIDGE_COMMANDS}set interface ip address pg1 {LOCAL_VTEP}/15\nset ip neighbor pg1 {peer} {next_hop}\n\
          create vxlan tunnel src {LOCAL_VTEP} dst {peer} vni {VNI}\n\
          set interface l2 bridge vxlan_tunnel0 1 1\n"
     );
@@ -78,7 +78,7 @@ fn tunnel(is_encrypted: bool) -> String {
         return vxlan + "set interface ip vxlan-bypass pg1\n";
     }
     let (spi, salt) = (overlay::spi(TUNNEL, 0), u32::from_be_bytes(SALT));
-    let key = format!("{:032x}", u128::from_be_bytes(overlay::key_of(spi)));
+    let key = format!("{:032x}", u128::from_be_bytes(overlay::aes_key(spi)));
     let cipher = format!("esp crypto-alg aes-gcm-128 crypto-key {key} salt {salt:#x}");
     let ranges =
         format!("local-ip-range {LOCAL_VTEP} - {LOCAL_VTEP} remote-ip-range {peer} - {peer}");
@@ -92,8 +92,8 @@ fn tunnel(is_encrypted: bool) -> String {
 }
 
 /// The VPP CLI commands that configure NAT load balancing for the service. VPP requires at least two backends in such a mapping.
-fn nat() -> String {
-    let ((vip, port), target, mac) = (clients::VIP, clients::TARGET, workload::mac(1));
+fn nat_commands() -> String {
+    let ((vip, port), target, mac) = (clients::VIP, clients::BACKEND_PORT, workload::mac(1));
     let [first, second] = [1, 2].map(workload::ipv4);
     format!(
         "set interface ip address pg0 192.0.2.1/24\nset interface ip address pg1 10.0.0.254/24\n\
@@ -138,9 +138,9 @@ fn learning_stream(workload: &Workload, interface: u16) -> Result<Stream, Error>
 }
 
 /// Datagrams from `count` clients to the service, in a scattered order.
-fn datagrams(count: u32) -> Stream {
+fn client_stream(count: u32) -> Stream {
     let frame = |number: u32| {
-        let client = clients::client((number.wrapping_mul(0x9e37_79b1) >> 8) % count);
+        let client = clients::client_socket((number.wrapping_mul(0x9e37_79b1) >> 8) % count);
         let sockets = [client.into(), clients::VIP.into()];
         udp_frame([workload::mac(0), GATEWAY_MAC], &[], sockets, &[0; FRAME_LEN - 42])
     };

@@ -11,7 +11,7 @@ impl Topology {
     /// Generates a host's configuration file.
     pub fn configuration(&self, host: usize) -> String {
         let Plan { port, settings, .. } = &self.plan;
-        let mut text = format!("{}{}", self.nodes[host].host_table, settings.host);
+        let mut text = format!("{}{}", self.nodes[host].host_toml, settings.host);
         text += &format!("\n[underlay]\ndevice = \"{}\"\n", underlay::DEVICE);
         if !settings.finds_address {
             text += &format!("address = \"{}\"\n", self.plan.host_address(host));
@@ -43,7 +43,7 @@ impl Topology {
             *text += &format!("fingerprint = \"{fingerprint}\"\n");
         }
         if let Some(keys) = &self.keys {
-            text.push_str(&keys.tables([host, peer], &name));
+            text.push_str(&keys.sa_tables([host, peer], &name));
         }
         for (network, _) in self.networks() {
             for member in self.plan.members_of(peer) {

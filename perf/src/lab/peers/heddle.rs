@@ -116,7 +116,7 @@ impl Instance {
         cores: &[usize],
         text: &str,
     ) -> Result<Self, Error> {
-        let configuration = network::host_table(testbed.lab, &host, cores) + text;
+        let configuration = network::host_toml(testbed.lab, &host, cores) + text;
         let switch = Switch::start(testbed.lab, &host, testbed.heddle, &configuration)?;
         Ok(Self { host, configuration, switch })
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::heddle::{Instance, Variant};
-use super::nat::{BACKEND_PORTS, NatConnection, restrict_ports, route};
+use super::nat::{BACKEND_PORTS, NatConnection, connect_routed, restrict_ports};
 use super::{ConnectResult, MTU, NETWORK, Testbed};
 use crate::cancel::CANCEL_POLL_INTERVAL;
 use crate::lab::Error;
@@ -48,11 +48,11 @@ pub(crate) fn connect(
         restrict_ports(server)?;
     }
     let host = testbed.host()?;
-    route(&host, outside, &OUTSIDE, 0)?;
+    connect_routed(&host, outside, &OUTSIDE, 0)?;
     let heddle = match driver {
         Driver::Handover => Some(start_with_handover(testbed, host, inside, direction)?),
         Driver::Heddle(variant) => {
-            Some(variant.start(testbed, host, &tables(inside, variant.kind(), direction))?)
+            Some(variant.start(testbed, host, &heddle_config(inside, variant.kind(), direction))?)
         }
         Driver::Bridge => start_bridge(testbed, &host, inside).map(|()| None)?,
     };
@@ -65,7 +65,7 @@ pub(crate) fn connect(
 
 /// heddle's configuration, with the service that `docker run -p` creates.
 /// It has an underlay and no port ranges, so that the first release accepts it too.
-fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
+fn heddle_config(container: &Container, kind: Kind, direction: Direction) -> String {
     let network = Network { kinds: [kind; 2], ..NETWORK };
     let mut tables = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");
     tables += &network.tables(std::slice::from_ref(container));
@@ -89,7 +89,7 @@ fn start_with_handover(
     container: &Container,
     direction: Direction,
 ) -> Result<Instance, Error> {
-    let tables = tables(container, Kind::VethByPacketSockets, direction);
+    let tables = heddle_config(container, Kind::VethByPacketSockets, direction);
     let tables = tables.replace("kind = \"veth\"", "kind = \"handover\"");
     let heddle = Instance::spawn(testbed, host, &[], &tables)?;
     heddle.host.with_device(DEVICE, |netlink, index| netlink.move_to(index, container.netns()))?;
@@ -130,7 +130,7 @@ fn start_bridge(
 /// The subnet of the link between the host and the external machine. The host has the gateway address.
 const OUTSIDE: Network = Network { name: "outside", number: 9, kinds: [Kind::Tap; 2] };
 
-/// The name that [`route`] gives the host's device on the link to the external machine.
+/// The name that [`connect_routed`] gives the host's device on the link to the external machine.
 const UPLINK: &str = "near-0";
 
 const READY_TIMEOUT: Duration = Duration::from_secs(15);

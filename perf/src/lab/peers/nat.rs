@@ -45,26 +45,26 @@ impl Subject for VirtualIp {
     }
 
     fn lacks(&self) -> Option<String> {
-        let program = |name| process::require(name).err().map(|error| error.to_string());
+        let missing_program = |name| process::require(name).err().map(|error| error.to_string());
         match self {
             Self::Heddle => None,
-            Self::Nftables => program("nft"),
+            Self::Nftables => missing_program("nft"),
             Self::Ipvs if !Path::new("/proc/net/ip_vs").exists() => {
                 Some("this kernel has no IPVS, or its module `ip_vs` is not loaded".to_owned())
             }
-            Self::Ipvs => program("ipvsadm").or_else(|| program("nft")),
+            Self::Ipvs => missing_program("ipvsadm").or_else(|| missing_program("nft")),
         }
     }
 
     fn connect(&self, testbed: &Testbed<'_>) -> ConnectResult {
         if *self == Self::Heddle {
-            return service(testbed, Variant::Default, "");
+            return start_service(testbed, Variant::Default, "");
         }
         let (host, replicas) = (testbed.host()?, create_replicas(testbed)?);
         // Each container has its own subnet.
         let network = |member| Network { number: NETWORK.number + member, ..NETWORK };
         for (container, member) in testbed.containers.iter().chain(&replicas).zip(0..) {
-            route(&host, container, &network(member), member)?;
+            connect_routed(&host, container, &network(member), member)?;
         }
         host.set_sysctl("ipv4/ip_forward", "1")?;
         let backends = [1, 2, 3].map(|member| network(member).member_ips(member)[0]);
@@ -120,7 +120,7 @@ pub(super) fn restrict_ports(server: &Container) -> Result<(), Error> {
 }
 
 /// Starts heddle with a service whose `[[service]]` table has these additional TOML `keys`.
-pub(crate) fn service(testbed: &Testbed<'_>, variant: Variant, keys: &str) -> ConnectResult {
+pub(crate) fn start_service(testbed: &Testbed<'_>, variant: Variant, keys: &str) -> ConnectResult {
     restrict_ports(&testbed.containers[1])?;
     let (address, replicas) = (NETWORK.member_ips(198)[0], create_replicas(testbed)?);
     let port = |(replica, member)| network::port(&NETWORK, variant.kind(), member, replica);
@@ -174,7 +174,7 @@ impl Connection for NatConnection {
 }
 
 /// Connects a container to a host that is its router.
-pub(super) fn route(
+pub(super) fn connect_routed(
     host: &Container,
     container: &Container,
     network: &Network,

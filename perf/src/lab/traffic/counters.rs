@@ -27,9 +27,9 @@ impl Counters {
 
     fn parse(text: &str) -> Self {
         Self {
-            tcp_retransmissions: value(text, "Tcp:", "RetransSegs"),
-            tcp_checksum_errors: value(text, "Tcp:", "InCsumErrors"),
-            udp_checksum_errors: value(text, "Udp:", "InCsumErrors"),
+            tcp_retransmissions: snmp_counter(text, "Tcp:", "RetransSegs"),
+            tcp_checksum_errors: snmp_counter(text, "Tcp:", "InCsumErrors"),
+            udp_checksum_errors: snmp_counter(text, "Udp:", "InCsumErrors"),
         }
     }
 }
@@ -39,17 +39,17 @@ impl Sub for Counters {
 
     /// The difference between two readings.
     fn sub(self, earlier: Self) -> Self {
-        let since = u64::saturating_sub;
+        let subtract = u64::saturating_sub;
         Self {
-            tcp_retransmissions: since(self.tcp_retransmissions, earlier.tcp_retransmissions),
-            tcp_checksum_errors: since(self.tcp_checksum_errors, earlier.tcp_checksum_errors),
-            udp_checksum_errors: since(self.udp_checksum_errors, earlier.udp_checksum_errors),
+            tcp_retransmissions: subtract(self.tcp_retransmissions, earlier.tcp_retransmissions),
+            tcp_checksum_errors: subtract(self.tcp_checksum_errors, earlier.tcp_checksum_errors),
+            udp_checksum_errors: subtract(self.udp_checksum_errors, earlier.udp_checksum_errors),
         }
     }
 }
 
 /// Reads a counter from the text of `/proc/net/snmp`, which has a line of names and a line of values per protocol. Zero if it is missing.
-fn value(text: &str, protocol: &str, name: &str) -> u64 {
+fn snmp_counter(text: &str, protocol: &str, name: &str) -> u64 {
     let mut lines = text.lines().filter(|line| line.starts_with(protocol));
     let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
     let mut pairs = names.split_whitespace().zip(values.split_whitespace());

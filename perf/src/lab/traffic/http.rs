@@ -141,10 +141,10 @@ impl Clients {
             Ok(thread::spawn(move || {
                 // If the thread cannot enter the namespace, all its requests count as failed.
                 let enter_result = netns.enter();
-                let mut due = Instant::now();
+                let mut next_send = Instant::now();
                 while !should_stop.load(Ordering::Relaxed) {
-                    thread::sleep(due.saturating_duration_since(Instant::now()));
-                    due += interval;
+                    thread::sleep(next_send.saturating_duration_since(Instant::now()));
+                    next_send += interval;
                     let response = enter_result.as_ref().ok().and_then(|()| fetch(server).ok());
                     let mut outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
                     match response {
@@ -212,11 +212,11 @@ mod tests {
             }
         };
         wait(|outcome| outcome.served.get("a") > Some(&67));
-        let before = clients.outcome();
-        assert_eq!((before.failed, before.mistaken), (0, 0));
+        let outcome_before = clients.outcome();
+        assert_eq!((outcome_before.failed, outcome_before.mistaken), (0, 0));
         drop(server);
         wait(|outcome| outcome.failed > 2);
-        let delta = clients.outcome().since(&before);
+        let delta = clients.outcome().since(&outcome_before);
         assert!(delta.failed > 2 && delta.sent() >= delta.failed, "{delta:?}");
     }
 }

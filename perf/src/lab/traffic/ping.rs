@@ -94,8 +94,8 @@ impl Echo {
     }
 
     fn round_trip(&self, sequence: u16, timeout: Duration) -> Result<Option<Duration>, Errno> {
-        let request = self.message(if self.is_v4 { 8 } else { 128 }, sequence);
-        let reply = self.message(if self.is_v4 { 0 } else { 129 }, sequence);
+        let request = self.echo_message(if self.is_v4 { 8 } else { 128 }, sequence);
+        let reply = self.echo_message(if self.is_v4 { 0 } else { 129 }, sequence);
         let started = Instant::now();
         match send(&self.socket, &request, SendFlags::empty()) {
             Err(error) if is_unreachable(error) => return Ok(None),
@@ -117,7 +117,7 @@ impl Echo {
 
     /// Builds an echo message: type, code, checksum, identifier, sequence number and payload (RFC 792; RFC
     /// 4443, 4.1).
-    fn message(&self, kind: u8, sequence: u16) -> Vec<u8> {
+    fn echo_message(&self, kind: u8, sequence: u16) -> Vec<u8> {
         let header = [[kind, 0], [0, 0], self.identifier.to_be_bytes(), sequence.to_be_bytes()];
         let mut message = [header.as_flattened(), &self.payload].concat();
         if self.is_v4 {

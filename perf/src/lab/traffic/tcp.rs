@@ -159,8 +159,8 @@ fn transfer(
     let connect_all = || (0..plan.streams).map(|_| connect(&listeners, address)).collect();
     let connections = pair.client.run::<Result<Vec<_>, _>>(connect_all)??;
     drop(listeners);
-    let read = || Ok::<_, Error>([Counters::of(pair.client)?, Counters::of(pair.server)?]);
-    let before = read()?;
+    let read_counters = || Ok::<_, Error>([Counters::of(pair.client)?, Counters::of(pair.server)?]);
+    let counters_before = read_counters()?;
     let started = Instant::now();
     let bytes = thread::scope(|scope| {
         let mut threads = Vec::new();
@@ -177,8 +177,8 @@ fn transfer(
         threads.into_iter().map(finish).sum::<Result<u64, Error>>()
     })?;
     let seconds = started.elapsed().as_secs_f64();
-    let after = read()?;
-    let counters = [after[0] - before[0], after[1] - before[1]];
+    let counters_after = read_counters()?;
+    let counters = [counters_after[0] - counters_before[0], counters_after[1] - counters_before[1]];
     Ok(Transfer { bytes, seconds, counters })
 }
 
@@ -251,7 +251,7 @@ impl Stream<'_> {
                 pattern.fill(progress.bytes, &mut chunk[..length]);
             }
             let result = socket.write(&chunk[..length]);
-            self.advance(&mut progress, "send to", result)?;
+            self.record_io(&mut progress, "send to", result)?;
         }
         socket.shutdown(Shutdown::Write).map_err(socket_error("finish", self.address))?;
         Ok(progress.bytes)
@@ -268,7 +268,7 @@ impl Stream<'_> {
             if matches!(result, Ok(0)) {
                 return Ok(offset);
             }
-            let length = self.advance(&mut progress, "receive from", result)?;
+            let length = self.record_io(&mut progress, "receive from", result)?;
             (self.watch.received)(self.number, progress.bytes);
             if let Some(pattern) = self.pattern
                 && let Some(index) = pattern.mismatch(offset, &chunk[..length], &mut scratch)
@@ -291,7 +291,7 @@ impl Stream<'_> {
     }
 
     /// Records the result of one read or write. A socket timeout is an error only after the stall timeout.
-    fn advance(
+    fn record_io(
         &self,
         progress: &mut Progress,
         operation: &'static str,

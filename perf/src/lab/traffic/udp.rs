@@ -43,7 +43,7 @@ pub(crate) fn replicated_round_trips(
     time: Duration,
     cancel: &Cancel,
 ) -> Result<RoundTrips, Error> {
-    let (servers, client, address) = open(pair, replicas)?;
+    let (servers, client, address) = open_sockets(pair, replicas)?;
     let send_requests = || {
         let started = Instant::now();
         let mut request = vec![0x5a; payload.max(SEQUENCE_LEN)];
@@ -88,7 +88,7 @@ pub struct Arrivals {
 /// Sends a paced flow from client to server.
 /// Loss is not an error.
 pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, Error> {
-    let (servers, client, address) = open(pair, &[])?;
+    let (servers, client, address) = open_sockets(pair, &[])?;
     let send = || send_paced(&client, flow, cancel).map_err(socket_error("send to", address));
     let (sent, arrivals) = with_servers((&servers, address), count_arrivals, send)?;
     check_cancelled(cancel)?;
@@ -96,7 +96,7 @@ pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, E
 }
 
 /// Returns the sockets of the server and its replicas (all on one port), the client's connected socket, and the destination address.
-fn open(
+fn open_sockets(
     pair: &Pair<'_>,
     replicas: &[Container],
 ) -> Result<(Vec<UdpSocket>, UdpSocket, SocketAddr), Error> {
@@ -158,16 +158,16 @@ fn echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
 fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u64> {
     let mut datagram = vec![0x5a; flow.payload.max(SEQUENCE_LEN)];
     let started = Instant::now();
-    let mut due = Duration::ZERO;
+    let mut next_send = Duration::ZERO;
     let mut sent = 0_u64;
-    while due < flow.time && !cancel.is_cancelled() {
-        thread::sleep(due.saturating_sub(started.elapsed()));
+    while next_send < flow.time && !cancel.is_cancelled() {
+        thread::sleep(next_send.saturating_sub(started.elapsed()));
         datagram[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
         match client.send(&datagram) {
             Err(error) if !is_icmp_error(&error) && !is_timeout(&error) => return Err(error),
             _ => sent += 1,
         }
-        due += flow.interval;
+        next_send += flow.interval;
     }
     Ok(sent)
 }

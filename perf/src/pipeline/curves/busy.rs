@@ -26,7 +26,7 @@ use super::super::traffic::Traffic;
 use super::super::workload::{Frames, Network, row};
 
 /// Packets per batch from the busy port. The batch is small, so that the worker loop's overhead is visible.
-pub(super) const BURST: u64 = 32;
+pub(super) const BURST_PACKETS: u64 = 32;
 
 /// The running worker. It stops on drop.
 pub(super) struct BusyWorker {
@@ -42,7 +42,7 @@ pub(super) struct WorkerCost {
     /// The worker's CPU time, in cycles.
     pub(super) cycles: f64,
     /// CPU time divided by elapsed time.
-    pub(super) share: f64,
+    pub(super) cpu_share: f64,
 }
 
 impl BusyWorker {
@@ -84,8 +84,8 @@ impl BusyWorker {
 /// A port that generates frames as fast as the worker reads them. With no packets to send, it is idle.
 struct Generator {
     traffic: Traffic,
-    event: OwnedFd,
-    remaining: u64,
+    event_fd: OwnedFd,
+    packets_left: u64,
     started: Option<(u64, Duration)>,
     results: Sender<WorkerCost>,
 }
@@ -93,9 +93,9 @@ struct Generator {
 impl Generator {
     fn new(packets: u64, results: Sender<WorkerCost>) -> Result<Self, Error> {
         let traffic = Traffic::new(&row("busy", Network::Endpoints(2), Frames::Udp4), 0);
-        let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
+        let event_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .map_err(|error| Error::System { call: "eventfd", source: error.into() })?;
-        Ok(Self { traffic, event, remaining: packets, started: None, results })
+        Ok(Self { traffic, event_fd, packets_left: packets, started: None, results })
     }
 
     fn send_result(&self) {
@@ -104,7 +104,7 @@ impl Generator {
         let cycles = thread_time().saturating_sub(start_cpu).as_secs_f64() * frequency;
         let elapsed = tsc().wrapping_sub(start_tsc) as f64;
         // The receiver is gone if the measurement was abandoned.
-        let _ = self.results.send(WorkerCost { cycles, share: cycles / elapsed });
+        let _ = self.results.send(WorkerCost { cycles, cpu_share: cycles / elapsed });
     }
 }
 
@@ -117,20 +117,20 @@ impl Port for Generator {
         _now: Nanos,
         _counters: &PortCounters,
     ) -> ReceiveStatus {
-        if self.remaining == 0 {
+        if self.packets_left == 0 {
             return ReceiveStatus::Empty;
         }
         self.started.get_or_insert_with(|| (tsc(), thread_time()));
-        for _ in 0..BURST.min(self.remaining) {
+        for _ in 0..BURST_PACKETS.min(self.packets_left) {
             let length = self.traffic.frame_len();
             let Ok(mut packet) = Packet::with_room(pool, PortId(0), length) else { break };
             self.traffic.write(PortId(0), packet.room());
             if packet.set_len(length) {
-                self.remaining -= 1;
+                self.packets_left -= 1;
             }
             batch.push(packet);
         }
-        if self.remaining == 0 {
+        if self.packets_left == 0 {
             self.send_result();
         }
         ReceiveStatus::More
@@ -147,7 +147,7 @@ impl Port for Generator {
     /// The descriptor is never ready. The worker polls the port when it is attached, and then while it reports
     /// more frames.
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.event.as_fd()]
+        vec![self.event_fd.as_fd()]
     }
 
     fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {}

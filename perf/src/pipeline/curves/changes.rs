@@ -45,8 +45,8 @@ const MAX_PORTS: u16 = 50_000;
 /// A worker that has not picked up new tables within this time is stuck.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
-    let worker = BusyWorker::start(core, tables_with(endpoints), 0, u64::MAX)?;
+pub(super) fn measure_point(core: usize, endpoints: u32) -> Result<Point, Error> {
+    let worker = BusyWorker::start(core, build_tables(endpoints), 0, u64::MAX)?;
     let mut number = endpoints;
     let mut change = || {
         number += 1;
@@ -71,7 +71,7 @@ pub(super) fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
     Ok(Point { endpoints, change_us, in_force_us })
 }
 
-fn tables_with(endpoints: u32) -> Tables {
+fn build_tables(endpoints: u32) -> Tables {
     let ports = u16::try_from(endpoints).unwrap_or(u16::MAX).min(MAX_PORTS);
     let mut tables = Network::Endpoints(ports).tables();
     for endpoint in u32::from(ports)..endpoints {
@@ -100,16 +100,16 @@ mod tests {
 
     #[test]
     fn adding_an_endpoint_leaves_the_old_tables_unchanged() {
-        let before = tables_with(257);
-        let after = with_endpoint_added(&before, 300);
-        assert_eq!((before.stations.len(), after.stations.len()), (257, 258));
+        let old_tables = build_tables(257);
+        let new_tables = with_endpoint_added(&old_tables, 300);
+        assert_eq!((old_tables.stations.len(), new_tables.stations.len()), (257, 258));
         let members = |tables: &Tables| tables.segment(SEGMENT).unwrap().members.len();
-        assert_eq!((members(&before), members(&after)), (257, 258));
+        assert_eq!((members(&old_tables), members(&new_tables)), (257, 258));
     }
 
     #[test]
     fn busy_worker_picks_up_published_tables() {
-        let point = point(0, 67).unwrap();
+        let point = measure_point(0, 67).unwrap();
         assert!(point.change_us.spread.low > 0.0 && point.in_force_us.spread.low > 0.0);
     }
 }

@@ -53,7 +53,7 @@ impl Point {
 
 pub(super) const SIZES: [u32; 4] = [1000, 10_000, 100_000, 1_000_000];
 
-pub(super) fn point(size: u32, lookups: u32) -> Result<Point, Error> {
+pub(super) fn measure_point(size: u32, lookups: u32) -> Result<Point, Error> {
     let lines = fdb::lines_for(size);
     let table = Arc::new(empty_fdb(lines)?);
     learn(&table, size);
@@ -64,7 +64,7 @@ pub(super) fn point(size: u32, lookups: u32) -> Result<Point, Error> {
     let learn_ns = time_per_endpoint(size, lookups, |endpoint| {
         black_box(Key::new(SEGMENT, mac(endpoint)).map(|key| relearn(&table, endpoint, key)));
     })?;
-    let [sweep_ms] = repeat(REPEATS, || Ok([sweep(&table)]))?;
+    let [sweep_ms] = repeat(REPEATS, || Ok([time_sweep(&table)]))?;
     let bytes_each = (lines * 64) as f64 / macs.max(1) as f64;
     Ok(Point { size, macs, bytes_each, lookup_ns, learn_ns, sweep_ms })
 }
@@ -79,7 +79,7 @@ fn relearn(table: &Table, endpoint: u32, key: Key) -> bool {
     table.learn(key, entry, Tick(0), u32::MAX) == fdb::Learned::Known
 }
 
-fn sweep(table: &Arc<Table>) -> f64 {
+fn time_sweep(table: &Arc<Table>) -> f64 {
     let mut sweeper = Sweeper::new(Arc::clone(table));
     let started = Instant::now();
     let expired_entries = sweeper.sweep(sweeper.buckets(), |row| row.seen.age(Tick(1)) <= 300);
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn full_fdb_is_measured_within_its_memory_budget() {
-        let point = point(257, 67).unwrap();
+        let point = measure_point(257, 67).unwrap();
         assert!(point.macs > 250 && point.bytes_each < 64.0, "{point:?}");
         assert!(point.lookup_ns.spread.low > 0.0 && point.sweep_ms.spread.low > 0.0);
     }

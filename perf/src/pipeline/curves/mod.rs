@@ -41,10 +41,10 @@ const LOOKUPS: u32 = 1 << 17;
 pub fn draw([core, publisher_core]: [usize; 2]) -> Result<Curves, Error> {
     raise_descriptor_limit()?;
     measure::pin(publisher_core)?;
-    let ports = ports::SIZES.iter().map(|&size| ports::point(core, size, PACKETS));
-    let macs = macs::SIZES.iter().map(|&size| macs::point(size, LOOKUPS));
-    let changes = changes::SIZES.iter().map(|&size| changes::point(core, size));
-    let vteps = vteps::SIZES.iter().map(|&size| vteps::point(size, LOOKUPS));
+    let ports = ports::SIZES.iter().map(|&size| ports::measure_point(core, size, PACKETS));
+    let macs = macs::SIZES.iter().map(|&size| macs::measure_point(size, LOOKUPS));
+    let changes = changes::SIZES.iter().map(|&size| changes::measure_point(core, size));
+    let vteps = vteps::SIZES.iter().map(|&size| vteps::measure_point(size, LOOKUPS));
     Ok(Curves {
         ports: ports.collect::<Result<_, _>>()?,
         macs: macs.collect::<Result<_, _>>()?,

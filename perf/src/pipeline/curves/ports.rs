@@ -38,11 +38,11 @@ impl Point {
 
 pub(super) const SIZES: [u16; 6] = [2, 10, 30, 100, 300, 1000];
 
-pub(super) fn point(core: usize, ports: u16, packets: u64) -> Result<Point, Error> {
+pub(super) fn measure_point(core: usize, ports: u16, packets: u64) -> Result<Point, Error> {
     let [clocks, share] = repeat(REPEATS, || {
         let tables = Network::Endpoints(ports).tables();
         let cost = BusyWorker::start(core, tables, ports - 2, packets)?.finish()?;
-        Ok([cost.cycles / packets as f64, cost.share])
+        Ok([cost.cycles / packets as f64, cost.cpu_share])
     })?;
     Ok(Point { ports, clocks, share })
 }
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn worker_forwards_from_one_busy_port_among_many_idle_ports() {
-        let point = point(0, 67, 257).unwrap();
+        let point = measure_point(0, 67, 257).unwrap();
         assert!(point.ports == 67 && point.clocks.spread.low > 0.0);
     }
 }

@@ -59,12 +59,12 @@ impl Point {
 
 pub(super) const SIZES: [u16; 4] = [2, 20, 200, 2000];
 
-pub(super) fn point(peers: u16, lookups: u32) -> Result<Point, Error> {
-    let mut tables = tables_with(peers);
+pub(super) fn measure_point(peers: u16, lookups: u32) -> Result<Point, Error> {
+    let mut tables = build_tables(peers);
     let remotes = u32::from(peers) * ENDPOINTS_PER_VTEP;
     let lookup_ns = time_per_endpoint(remotes, lookups, |endpoint| {
         let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(endpoint)).into() };
-        black_box(tables.peers.find(address(peer_of(endpoint, peers)).into()));
+        black_box(tables.peers.find(peer_address(peer_of(endpoint, peers)).into()));
         black_box(Key::new(SEGMENT, mac(endpoint)).and_then(|key| tables.stations.find(key)));
         black_box(tables.neighbors.find(neighbor));
     })?;
@@ -77,15 +77,15 @@ pub(super) fn point(peers: u16, lookups: u32) -> Result<Point, Error> {
         tables = new_tables;
         Ok([time.as_secs_f64() * 1e6])
     })?;
-    Ok(Point { peers, remotes, bytes: bytes(&tables), lookup_ns, move_us })
+    Ok(Point { peers, remotes, bytes: size_in_bytes(&tables), lookup_ns, move_us })
 }
 
-fn tables_with(peers: u16) -> Tables {
+fn build_tables(peers: u16) -> Tables {
     let mut tables = Tables::new(SEEDS[0]);
     for peer in 0..peers {
         let port = Port { role: overlay::role(TUNNEL), ..Port::default() };
         *tables.ports.row_mut(peer_port(peer).index()) = port;
-        tables.peers.insert(address(peer).into(), peer_port(peer));
+        tables.peers.insert(peer_address(peer).into(), peer_port(peer));
     }
     let members = (0..peers).map(peer_port).collect();
     tables.segments.row_mut(SEGMENT.index()).members = Arc::new(members);
@@ -103,7 +103,7 @@ fn with_endpoint_moved(tables: &Tables, endpoint: u32, peers: u16) -> Tables {
     tables
 }
 
-fn bytes(tables: &Tables) -> usize {
+fn size_in_bytes(tables: &Tables) -> usize {
     (StaticFdb::BUCKET << tables.stations.bits())
         + (Neighbors::BUCKET << tables.neighbors.bits())
         + (Peers::BUCKET << tables.peers.bits())
@@ -118,7 +118,7 @@ fn peer_of(endpoint: u32, peers: u16) -> u16 {
     u16::try_from(endpoint % u32::from(peers)).unwrap_or(0)
 }
 
-fn address(peer: u16) -> IpAddr {
+fn peer_address(peer: u16) -> IpAddr {
     Ipv4Addr::from((172 << 24) + (16 << 16) + 1 + u32::from(peer)).into()
 }
 
@@ -128,18 +128,18 @@ mod tests {
 
     #[test]
     fn moving_a_remote_leaves_the_old_tables_unchanged() {
-        let before = tables_with(67);
-        let after = with_endpoint_moved(&before, 257, 67);
+        let old_tables = build_tables(67);
+        let new_tables = with_endpoint_moved(&old_tables, 257, 67);
         let key = Key::new(SEGMENT, mac(257)).unwrap();
-        assert_eq!(before.stations.find(key), Some(peer_port(56)));
-        assert_eq!(after.stations.find(key), Some(peer_port(57)));
-        let sizes = [after.stations.len(), after.neighbors.len(), after.peers.len()];
+        assert_eq!(old_tables.stations.find(key), Some(peer_port(56)));
+        assert_eq!(new_tables.stations.find(key), Some(peer_port(57)));
+        let sizes = [new_tables.stations.len(), new_tables.neighbors.len(), new_tables.peers.len()];
         assert_eq!(sizes, [3350, 3350, 67]);
     }
 
     #[test]
     fn vtep_benchmark_reports_positive_times_and_table_size() {
-        let point = point(2, 257).unwrap();
+        let point = measure_point(2, 257).unwrap();
         let times = [&point.lookup_ns, &point.move_us].map(|time| time.spread.low);
         assert!(times[0] > 0.0 && times[1] > 0.0 && point.bytes > 0, "{point:?}");
     }

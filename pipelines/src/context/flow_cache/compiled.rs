@@ -17,7 +17,7 @@ pub(super) const V4_WORDS: usize = 5;
 pub(super) const V6_WORDS: usize = 8;
 
 const L3: usize = ethernet::HEADER_LEN;
-const IPV4_CHECKSUM: usize = L3 + 10;
+const IP_CSUM_OFFSET: usize = L3 + 10;
 const PORTS_LEN: usize = 4;
 
 /// The header words of an untagged packet without IP options.
@@ -27,13 +27,13 @@ pub(super) struct Header<const N: usize>(pub(super) [u64; N]);
 impl<const N: usize> Header<N> {
     const IS_V4: bool = N == V4_WORDS;
     const L4: usize = L3 + if Self::IS_V4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
-    const ADDRESSES: Range<usize> = Self::L4 - if Self::IS_V4 { 8 } else { 32 }..Self::L4;
-    const PORTS: Range<usize> = Self::L4..Self::L4 + PORTS_LEN;
+    const ADDRESS_RANGE: Range<usize> = Self::L4 - if Self::IS_V4 { 8 } else { 32 }..Self::L4;
+    const PORT_RANGE: Range<usize> = Self::L4..Self::L4 + PORTS_LEN;
 
     /// The mask of the header bits in the flow key ([`Fields`]), and of the bits that reveal IP options and fragments.
     const KEY_MASK: [u64; N] = {
         let (mut mask, mut offset) = ([0; N], 0);
-        while offset < Self::PORTS.end {
+        while offset < Self::PORT_RANGE.end {
             let bits: u64 = match (Self::IS_V4, offset.wrapping_sub(L3)) {
                 // Masks out ECN, DF and the flow label.
                 (true, 1) => 0xfc,
@@ -68,7 +68,7 @@ impl<const N: usize> Header<N> {
         } else {
             l4_len >= udp::HEADER_LEN
         };
-        (is_mid_connection && ttl > 1).then(|| words.key())
+        (is_mid_connection && ttl > 1).then(|| words.masked_key())
     }
 
     #[inline(always)]
@@ -76,7 +76,7 @@ impl<const N: usize> Header<N> {
         Some(Self(<[u64; N]>::read_from_prefix(frame).ok()?.0.map(u64::from_le)))
     }
 
-    fn key(self) -> Self {
+    fn masked_key(self) -> Self {
         Self(std::array::from_fn(|index| self.0[index] & Self::KEY_MASK[index]))
     }
 
@@ -91,10 +91,10 @@ impl<const N: usize> Header<N> {
 /// outside the changed fields, since those have known values, and the TTL is above 1.
 #[derive(Clone, Copy, FromZeros)]
 pub(super) struct Rewrite<const N: usize> {
-    words: [u64; N],
-    ip: U16,
-    addresses: U16,
-    addresses_and_ports: U16,
+    word_deltas: [u64; N],
+    ip_csum_delta: U16,
+    address_delta: U16,
+    tuple_delta: U16,
     has_changes: bool,
     is_nat: bool,
 }
@@ -105,30 +105,31 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
         let mut frame = [0; Segment::MAX_LEN];
         Segment { fields, ttl, tcp_flags: 0 }.write(&mut frame);
         if Header::<N>::IS_V4 {
-            frame[IPV4_CHECKSUM..][..2].fill(0);
+            frame[IP_CSUM_OFFSET..][..2].fill(0);
         }
         frame
     };
-    let before = frame(decision.matched, HOP_LIMIT);
+    let old_frame = frame(decision.matched, HOP_LIMIT);
     let after = frame(decision.result, HOP_LIMIT - u8::from(decision.decrements_ttl));
-    let (old, new) = (Header::<N>::read(&before)?, Header::<N>::read(&after)?);
-    let delta =
-        |span: Range<usize>| Sum::of(&after[span.clone()]).without(Sum::of(&before[span])).fold();
+    let (old, new) = (Header::<N>::read(&old_frame)?, Header::<N>::read(&after)?);
+    let csum_delta = |span: Range<usize>| {
+        Sum::of(&after[span.clone()]).without(Sum::of(&old_frame[span])).fold()
+    };
     let rewrite = Rewrite {
-        words: std::array::from_fn(|index| new.0[index].wrapping_sub(old.0[index])),
-        ip: delta(L3..Header::<N>::L4),
-        addresses: delta(Header::<N>::ADDRESSES),
-        addresses_and_ports: delta(Header::<N>::ADDRESSES.start..Header::<N>::PORTS.end),
+        word_deltas: std::array::from_fn(|index| new.0[index].wrapping_sub(old.0[index])),
+        ip_csum_delta: csum_delta(L3..Header::<N>::L4),
+        address_delta: csum_delta(Header::<N>::ADDRESS_RANGE),
+        tuple_delta: csum_delta(Header::<N>::ADDRESS_RANGE.start..Header::<N>::PORT_RANGE.end),
         has_changes: !old.equals(&new),
         is_nat: decision.translates(),
     };
-    Some((old.key(), rewrite))
+    Some((old.masked_key(), rewrite))
 }
 
 impl<const N: usize> Rewrite<N> {
     /// Whether a packet passes the IPv4 header checksum test that the gateway applies to translated packets.
     #[inline(always)]
-    pub(super) fn accepts(&self, packet: &Packet) -> bool {
+    pub(super) fn passes_ip_checksum(&self, packet: &Packet) -> bool {
         let has_valid_checksum = |header: &[u8]| Sum::of(header).is_right();
         !(Header::<N>::IS_V4 && self.is_nat)
             || packet.data().get(L3..Header::<N>::L4).is_some_and(has_valid_checksum)
@@ -140,14 +141,14 @@ impl<const N: usize> Rewrite<N> {
             return;
         }
         if let Some(bytes) = packet.data_mut().get_mut(..8 * N) {
-            for (word, delta) in bytes.as_chunks_mut().0.iter_mut().zip(self.words) {
+            for (word, delta) in bytes.as_chunks_mut().0.iter_mut().zip(self.word_deltas) {
                 *word = u64::from_le_bytes(*word).wrapping_add(delta).to_le_bytes();
             }
         }
         if Header::<N>::IS_V4
-            && let Some(sum) = word_at(packet, IPV4_CHECKSUM)
+            && let Some(sum) = word_at(packet, IP_CSUM_OFFSET)
         {
-            *sum = !add(!*sum, self.ip);
+            *sum = !csum_add(!*sum, self.ip_csum_delta);
         }
         if self.is_nat {
             self.update_transport_checksum(packet);
@@ -159,13 +160,13 @@ impl<const N: usize> Rewrite<N> {
     fn update_transport_checksum(&self, packet: &mut Packet) {
         let (l4, offload) = (Header::<N>::L4, packet.offload);
         let is_tcp = packet.layers.protocol == protocol::TCP;
-        let field = if is_tcp { tcp::CHECKSUM_OFFSET } else { udp::CHECKSUM_OFFSET };
-        let Some(sum) = word_at(packet, l4 + usize::from(field)) else { return };
+        let csum_offset = if is_tcp { tcp::CHECKSUM_OFFSET } else { udp::CHECKSUM_OFFSET };
+        let Some(sum) = word_at(packet, l4 + usize::from(csum_offset)) else { return };
         if offload.checksum == Checksum::Partial && usize::from(offload.csum_start) == l4 {
-            *sum = add(*sum, self.addresses);
+            *sum = csum_add(*sum, self.address_delta);
         } else if is_tcp || *sum != 0 {
-            let new = !add(!*sum, self.addresses_and_ports);
-            *sum = if is_tcp || new != 0 { new } else { U16::MAX_VALUE };
+            let new_sum = !csum_add(!*sum, self.tuple_delta);
+            *sum = if is_tcp || new_sum != 0 { new_sum } else { U16::MAX_VALUE };
         }
     }
 }
@@ -177,7 +178,7 @@ fn word_at(packet: &mut Packet, offset: usize) -> Option<&mut U16> {
 
 /// The ones' complement sum, which does not depend on the byte order.
 #[inline(always)]
-fn add(a: U16, b: U16) -> U16 {
+fn csum_add(a: U16, b: U16) -> U16 {
     let [a, b] = [a, b].map(|word| u16::from_ne_bytes(word.to_bytes()));
     let (sum, carry) = a.overflowing_add(b);
     U16::from_bytes((sum + u16::from(carry)).to_ne_bytes())
@@ -205,7 +206,7 @@ mod tests {
         frame
     }
 
-    fn check<const N: usize>([old, new]: [Ends; 2], ttl: u8, hops: u8) {
+    fn check_rewrite<const N: usize>([old, new]: [Ends; 2], ttl: u8, hops: u8) {
         let segment = |frame: &[u8]| Segment::parse(DeviceId::NONE, frame);
         let ingress = segment(&datagram::<N>(old, 9)).unwrap();
         let egress = segment(&datagram::<N>(new, 9 - hops)).unwrap();
@@ -213,8 +214,8 @@ mod tests {
         let frame = datagram::<N>(old, ttl);
 
         // Flips each bit, and checks that the compiled key and the parser agree. Length fields are skipped: only the parser checks them.
-        let length = if N == V4_WORDS { L3 + 2..L3 + 4 } else { L3 + 4..L3 + 6 };
-        for bit in (0..64 * N).filter(|bit| !length.contains(&(bit / 8))) {
+        let length_field = if N == V4_WORDS { L3 + 2..L3 + 4 } else { L3 + 4..L3 + 6 };
+        for bit in (0..64 * N).filter(|bit| !length_field.contains(&(bit / 8))) {
             let mut flipped = frame.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             if N == V4_WORDS {
@@ -239,8 +240,8 @@ mod tests {
     proptest! {
         #[test]
         fn compiled_rewrite_agrees_with_its_decision(ends: [Ends; 2], ttl in 2..=255_u8, hops in 0..2_u8) {
-            check::<V4_WORDS>(ends, ttl, hops);
-            check::<V6_WORDS>(ends, ttl, hops);
+            check_rewrite::<V4_WORDS>(ends, ttl, hops);
+            check_rewrite::<V6_WORDS>(ends, ttl, hops);
         }
     }
 }

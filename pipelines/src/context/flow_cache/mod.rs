@@ -29,7 +29,7 @@ pub struct FlowCache {
     lookups: u32,
     misses: u32,
     /// The remaining number of packets for which the cache is bypassed.
-    paused_packets: u32,
+    bypass_remaining: u32,
     /// Cache hits before the current measurement window.
     hits: u64,
 }
@@ -41,7 +41,7 @@ impl FlowCache {
     }
 
     #[inline(always)]
-    pub(crate) fn begin(&mut self, epoch: (Generation, Tick, u64)) {
+    pub(crate) fn set_epoch(&mut self, epoch: (Generation, Tick, u64)) {
         if self.epoch != Some(epoch) {
             self.epoch = Some(epoch);
             self.clear();
@@ -61,13 +61,13 @@ impl FlowCache {
 
     /// Whether to use the cache for the next packets: not while it is paused.
     #[inline(always)]
-    pub(crate) fn admits(&mut self, packets: usize) -> bool {
+    pub(crate) fn should_use(&mut self, packets: usize) -> bool {
         let packets = u32::try_from(packets).unwrap_or(WINDOW_LOOKUPS);
         if self.lookups >= WINDOW_LOOKUPS || self.misses > WINDOW_LOOKUPS / 3 {
             self.end_window();
         }
-        if self.paused_packets > 0 {
-            self.paused_packets = self.paused_packets.saturating_sub(packets);
+        if self.bypass_remaining > 0 {
+            self.bypass_remaining = self.bypass_remaining.saturating_sub(packets);
             return false;
         }
         self.lookups += packets;
@@ -76,7 +76,7 @@ impl FlowCache {
 
     #[cold]
     fn end_window(&mut self) {
-        self.paused_packets = if self.misses > WINDOW_LOOKUPS / 3 { PAUSE_PACKETS } else { 0 };
+        self.bypass_remaining = if self.misses > WINDOW_LOOKUPS / 3 { PAUSE_PACKETS } else { 0 };
         (self.hits, self.lookups, self.misses) = (self.hits(), 0, 0);
     }
 
@@ -89,8 +89,8 @@ impl FlowCache {
         is_valid: impl FnOnce(&Outcome) -> bool,
     ) -> Option<Egress> {
         match packet.layers.kind {
-            Kind::Ipv4 => self.v4.replay(context, packet, is_valid),
-            Kind::Ipv6 => self.v6.replay(context, packet, is_valid),
+            Kind::Ipv4 => self.v4.apply_cached(context, packet, is_valid),
+            Kind::Ipv6 => self.v6.apply_cached(context, packet, is_valid),
             _ => None,
         }
     }

@@ -35,7 +35,7 @@ impl Context {
 #[derive(Clone, Copy)]
 pub(crate) struct Outcome {
     pub(crate) egress: Egress,
-    pub(crate) connection: Witness,
+    pub(crate) nat_witness: Witness,
     pub(crate) flow: Witness,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Table<const N: usize> {
 impl<const N: usize> Default for Table<N> {
     fn default() -> Self {
         let egress = Egress { port: PortId(0), segment: SegmentId::NONE };
-        let outcome = Outcome { egress, connection: Witness::NONE, flow: Witness::NONE };
+        let outcome = Outcome { egress, nat_witness: Witness::NONE, flow: Witness::NONE };
         let (context, header) = (Context::default(), Header([0; N]));
         let free_entry = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
         Self { tags: [[0; WAYS]; SETS], sets: vec![[free_entry; WAYS]; SETS].into(), insertions: 0 }
@@ -78,7 +78,7 @@ impl<const N: usize> Table<N> {
 
     /// Rewrites a packet and returns its egress, if it has an entry that `is_valid` confirms.
     #[inline(always)]
-    pub(super) fn replay(
+    pub(super) fn apply_cached(
         &self,
         context: Context,
         packet: &mut Packet,
@@ -87,8 +87,8 @@ impl<const N: usize> Table<N> {
         let header = Header::key_of(packet.data())?;
         let (_, entry) = self.find(set_and_tag(context, &header), context, &header)?;
         (is_valid(&entry.outcome)
-            && egress::is_within(entry.mtu, packet)
-            && entry.rewrite.accepts(packet))
+            && egress::fits_mtu(entry.mtu, packet)
+            && entry.rewrite.passes_ip_checksum(packet))
         .then(|| {
             entry.rewrite.apply(packet);
             entry.outcome.egress
@@ -98,9 +98,9 @@ impl<const N: usize> Table<N> {
     pub(super) fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
         let Some((header, rewrite)) = compile(decision) else { return };
         let (set, tag) = set_and_tag(context, &header);
-        let key_way = self.find((set, tag), context, &header).map(|(way, _)| way);
+        let existing_way = self.find((set, tag), context, &header).map(|(way, _)| way);
         let free_way = || self.tags[set].iter().position(|tag| *tag == 0);
-        let way = key_way.or_else(free_way).unwrap_or(self.insertions % WAYS);
+        let way = existing_way.or_else(free_way).unwrap_or(self.insertions % WAYS);
         self.insertions += 1;
         self.tags[set][way] = tag;
         self.sets[set][way] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
@@ -134,8 +134,8 @@ impl<const N: usize> Table<N> {
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "bits of a hash")]
 fn set_and_tag<const N: usize>(context: Context, header: &Header<N>) -> (usize, u8) {
-    let word = header.0.iter().fold(context.0, |mixed, word| mixed.rotate_left(23) ^ word);
-    let product = u128::from(word) * 0x9e37_79b9_7f4a_7c15;
+    let folded_key = header.0.iter().fold(context.0, |mixed, word| mixed.rotate_left(23) ^ word);
+    let product = u128::from(folded_key) * 0x9e37_79b9_7f4a_7c15;
     let hash = (product >> 64) as u64 ^ product as u64;
     ((hash >> 32) as usize % SETS, (hash >> 56) as u8 | 0x80)
 }

@@ -118,8 +118,8 @@ impl Lookup {
             Target::FromBackend(socket) => (source, socket, backend),
         };
         // No branch for each field: an entry with the right tag nearly always matches.
-        socket.is(stored_socket)
-            & Socket { port, ..client }.is(self.client)
+        socket.equals(stored_socket)
+            & Socket { port, ..client }.equals(self.client)
             & (self.segment.0 == segment.0)
             & (self.protocol == protocol)
     }

@@ -40,13 +40,13 @@ impl Value {
 
     #[inline(always)]
     pub(super) fn port(self) -> PortId {
-        PortId(self.field(48))
+        PortId(self.bits_at(48))
     }
 
     /// The port and its generation; `None` if the value is dead.
     #[inline(always)]
     pub(super) fn entry(self) -> Option<Entry> {
-        let generation = PortGeneration::new(self.field(32))?;
+        let generation = PortGeneration::new(self.bits_at(32))?;
         Some(Entry { port: self.port(), generation })
     }
 
@@ -58,7 +58,7 @@ impl Value {
 
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "a field has 16 bits")]
-    fn field(self, shift: u32) -> u16 {
+    fn bits_at(self, shift: u32) -> u16 {
         (self.0 >> shift) as u16
     }
 }
@@ -81,7 +81,7 @@ impl<'a> Slot<'a> {
         Value(self.value.load(Ordering::Relaxed))
     }
 
-    pub(super) fn replace(self, old_value: Value, next: Value) -> bool {
+    pub(super) fn compare_swap(self, old_value: Value, next: Value) -> bool {
         let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
         self.value.compare_exchange(old_value.0, next.0, success, failure).is_ok()
     }
@@ -110,7 +110,7 @@ impl<'a> Slot<'a> {
     }
 
     /// Makes the slot reusable; `word` is [`EMPTY`] or [`FREED`].
-    pub(super) fn free(self, word: u64) {
+    pub(super) fn mark_free(self, word: u64) {
         self.key.store(word, Ordering::Release);
     }
 }
@@ -137,13 +137,13 @@ pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
 
 /// Whether the bucket has ever been full, so that keys that hash to it may have overflowed to their secondary buckets.
 #[inline(always)]
-pub(super) fn was_full(line: &Line) -> bool {
+pub(super) fn was_ever_full(line: &Line) -> bool {
     line.0[..WAYS].iter().all(|key| key.load(Ordering::Relaxed) != EMPTY)
 }
 
 /// A free slot of the line. Previously used slots come first, so that as few lines as possible count as having been
 /// full.
-pub(super) fn free(line: &Line) -> Option<Slot<'_>> {
-    let with_key = |word| slots(line).find(|slot| slot.key.load(Ordering::Acquire) == word);
-    with_key(FREED).or_else(|| with_key(EMPTY))
+pub(super) fn free_slot(line: &Line) -> Option<Slot<'_>> {
+    let find_key_word = |word| slots(line).find(|slot| slot.key.load(Ordering::Acquire) == word);
+    find_key_word(FREED).or_else(|| find_key_word(EMPTY))
 }

@@ -10,7 +10,7 @@ use super::{Key, Learned, Table};
 
 impl Table {
     #[cold]
-    pub(super) fn change(
+    pub(super) fn learn_slow(
         &self,
         found: Option<Slot<'_>>,
         key: Key,
@@ -21,7 +21,7 @@ impl Table {
         let slot_value = found.map(|slot| (slot, slot.value()));
         match slot_value {
             Some((slot, value)) if value.is_alive() => {
-                self.update(slot, key, value, seen_value, limit)
+                self.refresh_or_move(slot, key, value, seen_value, limit)
             }
             _ if self.port_len(seen_value.port()) >= limit => Learned::Refused,
             _ => self.insert(key, seen_value, limit),
@@ -29,7 +29,7 @@ impl Table {
     }
 
     /// Refreshes or moves a live entry, unless another thread changes it first.
-    fn update(
+    fn refresh_or_move(
         &self,
         slot: Slot<'_>,
         key: Key,
@@ -41,7 +41,7 @@ impl Table {
             return Learned::Known;
         }
         if old_value.port() == seen_value.port() {
-            return if slot.replace(old_value, seen_value) {
+            return if slot.compare_swap(old_value, seen_value) {
                 Learned::Refreshed
             } else {
                 Learned::Busy
@@ -52,7 +52,7 @@ impl Table {
             MoveDecision::Allowed => {
                 let learned = self.move_entry(slot, old_value, seen_value, limit);
                 if let (Learned::Moved { .. }, Some(from)) = (learned, old_value.entry())
-                    && let Some(original) = self.moves.count(key, hash, from, now)
+                    && let Some(original) = self.moves.record_move(key, hash, from, now)
                 {
                     self.move_back(slot, Value::new(original, now), limit);
                 }
@@ -87,7 +87,7 @@ impl Table {
         if !self.try_increment_count(to, limit) {
             return Learned::Refused;
         }
-        if !slot.replace(old_value, next) {
+        if !slot.compare_swap(old_value, next) {
             self.decrement_count(to);
             return Learned::Busy;
         }
@@ -107,18 +107,18 @@ impl Table {
         if let Some(slot) = key_slot {
             let value = slot.value();
             return if value.is_alive() {
-                self.update(slot, key, value, seen_value, limit)
+                self.refresh_or_move(slot, key, value, seen_value, limit)
             } else {
-                self.fill(slot, key, seen_value, limit)
+                self.fill_slot(slot, key, seen_value, limit)
             };
         }
-        match bucket::free(primary).or_else(|| bucket::free(secondary)) {
-            Some(slot) => self.fill(slot, key, seen_value, limit),
+        match bucket::free_slot(primary).or_else(|| bucket::free_slot(secondary)) {
+            Some(slot) => self.fill_slot(slot, key, seen_value, limit),
             None => self.evict(primary, secondary, seen_value.port()),
         }
     }
 
-    fn fill(&self, slot: Slot<'_>, key: Key, seen_value: Value, limit: u32) -> Learned {
+    fn fill_slot(&self, slot: Slot<'_>, key: Key, seen_value: Value, limit: u32) -> Learned {
         if !self.try_increment_count(seen_value.port(), limit) {
             return Learned::Refused;
         }
@@ -151,7 +151,7 @@ impl Table {
 
     /// Marks the entry in `slot` as deleted, unless its value is no longer `value`.
     pub(super) fn mark_deleted(&self, slot: Slot<'_>, value: Value) -> bool {
-        let is_deleted = slot.replace(value, Value::DEAD);
+        let is_deleted = slot.compare_swap(value, Value::DEAD);
         if is_deleted {
             self.decrement_count(value.port());
         }
@@ -160,7 +160,7 @@ impl Table {
 
     /// Increments the entry count of `port`, unless it is at its limit.
     fn try_increment_count(&self, port: PortId, limit: u32) -> bool {
-        let Some(count) = self.counts.of(port) else { return false };
+        let Some(count) = self.counts.for_port(port) else { return false };
         let is_allowed = count.fetch_add(1, Ordering::Relaxed) < u64::from(limit);
         if !is_allowed {
             count.fetch_sub(1, Ordering::Relaxed);
@@ -169,7 +169,7 @@ impl Table {
     }
 
     fn decrement_count(&self, port: PortId) {
-        if let Some(count) = self.counts.of(port) {
+        if let Some(count) = self.counts.for_port(port) {
             count.fetch_sub(1, Ordering::Relaxed);
         }
     }

@@ -25,7 +25,7 @@ fn one_bucket() -> Arc<Table> {
     Arc::new(Table::new(SharedLines::heap(1), 3, [3, 5]).unwrap())
 }
 
-fn assert_counted(table: &Table) {
+fn assert_counts_match(table: &Table) {
     for port in (0..3).map(PortId) {
         let count = table.iter().filter(|row| row.entry.port == port).count();
         assert_eq!(count, table.port_len(port) as usize, "entries of {port}");
@@ -59,7 +59,7 @@ fn loom_concurrent_learning_inserts_a_key_once() {
         let thread_result = handle.join().unwrap();
         assert!(main_result.contains(&Learned::New) != thread_result.contains(&Learned::New));
         assert_eq!(table.iter().count(), 1);
-        assert_counted(&table);
+        assert_counts_match(&table);
     });
 }
 
@@ -81,7 +81,7 @@ fn loom_concurrent_moves_leave_one_entry() {
             mover.join().unwrap();
         }
         assert_eq!(table.iter().count(), 1);
-        assert_counted(&table);
+        assert_counts_match(&table);
     });
 }
 
@@ -101,12 +101,12 @@ fn loom_flapping_address_returns_to_its_port() {
         let entry = table.lookup(key(BLUE, 1), Tick(9), AGEING).unwrap();
         if outcomes.iter().any(is_damped) {
             assert_eq!(entry, at(0));
-            let later = table.learn(key(BLUE, 1), at(2), Tick(10), LIMIT);
-            assert_eq!(later, Learned::Damped { at: PortId(0), until: Tick(9 + HOLD) });
+            let later_outcome = table.learn(key(BLUE, 1), at(2), Tick(10), LIMIT);
+            assert_eq!(later_outcome, Learned::Damped { at: PortId(0), until: Tick(9 + HOLD) });
         } else {
             assert_ne!(entry, at(0));
         }
-        assert_counted(&table);
+        assert_counts_match(&table);
     });
 }
 
@@ -116,9 +116,9 @@ fn loom_move_record_is_not_shared_between_keys() {
     loom::model(|| {
         let moves = Arc::new(moves::Moves::new());
         let moves_clone = moves.clone();
-        assert_eq!(moves.count(key(BLUE, 1), 0, at(0), Tick(1)), None);
+        assert_eq!(moves.record_move(key(BLUE, 1), 0, at(0), Tick(1)), None);
         let handle = thread::spawn(move || {
-            assert_eq!(moves_clone.count(key(RED, 1), 0, at(1), Tick(2)), None);
+            assert_eq!(moves_clone.record_move(key(RED, 1), 0, at(1), Tick(2)), None);
             moves_clone.check_move(key(RED, 1), 0, Tick(2))
         });
         let main_result = moves.check_move(key(BLUE, 1), 0, Tick(2));
@@ -133,7 +133,7 @@ fn loom_move_record_is_not_shared_between_keys() {
     });
 }
 
-fn old_entry() -> Arc<Table> {
+fn table_with_old_entry() -> Arc<Table> {
     let table = one_bucket();
     assert_eq!(table.learn(key(BLUE, 1), at(1), Tick(1), LIMIT), Learned::New);
     table
@@ -151,13 +151,13 @@ fn assert_kept_or_swept(table: &Table, outcome: Learned, retired: &Retired) {
     let is_kept = matches!(outcome, Learned::Refreshed | Learned::New);
     assert_eq!(table.lookup(key(BLUE, 1), Tick(999), AGEING).is_some(), is_kept);
     assert!(is_kept || retired.len() == 1);
-    assert_counted(table);
+    assert_counts_match(table);
 }
 
 #[test]
 fn loom_refreshed_entry_is_not_swept() {
     loom::model(|| {
-        let table = old_entry();
+        let table = table_with_old_entry();
         let table_clone = table.clone();
         let sweeper = thread::spawn(move || sweep_old(table_clone));
         let outcome = refresh(&table);
@@ -169,7 +169,7 @@ fn loom_refreshed_entry_is_not_swept() {
 #[test]
 fn loom_swept_entry_is_learned_again() {
     loom::model(|| {
-        let table = old_entry();
+        let table = table_with_old_entry();
         let table_clone = table.clone();
         let worker = thread::spawn(move || refresh(&table_clone));
         let retired = sweep_old(table.clone());
@@ -188,14 +188,14 @@ fn look_up_blue(worker: &Subscriber<PortGeneration>, table: &Table) {
 
 /// Port 1 moves from network `BLUE` to network `RED`, where a new MAC address reuses the FDB slot of the old one.
 fn reuse_port_and_slot(publication: &Publication<PortGeneration>, table: &Arc<Table>) {
-    let second = PortGeneration::FIRST.next();
+    let next_generation = PortGeneration::FIRST.next();
     let mut sweeper = Sweeper::new(table.clone());
     let retired = sweeper.sweep(1, |row| row.key != key(BLUE, 1));
-    let generation = publication.publish(Arc::new(second));
+    let generation = publication.publish(Arc::new(next_generation));
     if publication.quiesced(generation) {
         sweeper.recycle(retired);
-        let red = Entry { port: PortId(1), generation: second };
-        assert_eq!(table.learn(key(RED, 1), red, Tick(9), LIMIT), Learned::New);
+        let red_entry = Entry { port: PortId(1), generation: next_generation };
+        assert_eq!(table.learn(key(RED, 1), red_entry, Tick(9), LIMIT), Learned::New);
     }
 }
 
@@ -217,6 +217,6 @@ fn loom_reused_slot_and_port_leak_no_old_entry() {
         });
         reuse_port_and_slot(&publication, &table);
         reader.join().unwrap();
-        assert_counted(&table);
+        assert_counts_match(&table);
     });
 }

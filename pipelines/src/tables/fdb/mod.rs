@@ -264,7 +264,7 @@ impl Table {
     /// [`BadSize`] for no lines at all or more than 2^28.
     pub fn new(lines: SharedLines, ports: usize, seed: [u64; 2]) -> Result<Self, BadSize> {
         let mut table = Self::with_counts(lines, SharedLines::heap(count_lines_for(ports)), seed)?;
-        table.counts.ports = ports;
+        table.counts.port_count = ports;
         Ok(table)
     }
 
@@ -297,7 +297,7 @@ impl Table {
         }
         let [first, second, ..] = lines.notes().0.each_ref().map(|n| n.load(Ordering::Relaxed));
         let locks = Locks::new(lines.len());
-        let (counts, moves) = (Counts::over(counts), Moves::new());
+        let (counts, moves) = (Counts::from_lines(counts), Moves::new());
         Ok(Self { lines, seed: [first, second], locks, counts, moves })
     }
 
@@ -343,7 +343,7 @@ impl Table {
         let seen_value = Value::new(entry, now);
         match self.view().find(key) {
             Some(slot) if slot.value() == seen_value => Learned::Known,
-            found => self.change(found, key, seen_value, limit),
+            found => self.learn_slow(found, key, seen_value, limit),
         }
     }
 
@@ -354,7 +354,7 @@ impl Table {
 
     /// The number of entries of one port, including outdated ones.
     pub fn port_len(&self, port: PortId) -> u32 {
-        let count = self.counts.of(port).map_or(0, |count| count.load(Ordering::Relaxed));
+        let count = self.counts.for_port(port).map_or(0, |count| count.load(Ordering::Relaxed));
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 

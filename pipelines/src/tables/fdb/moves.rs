@@ -64,19 +64,19 @@ impl Moves {
 
     pub(super) fn check_move(&self, key: Key, hash: u64, now: Tick) -> MoveDecision {
         for _ in 0..MAX_RETRIES {
-            let current = self.find(key, hash).filter(|(_, state)| state.is_current(now));
-            let Some((record, state)) = current else { return MoveDecision::Allowed };
+            let active_record = self.find(key, hash).filter(|(_, state)| state.is_unexpired(now));
+            let Some((record, state)) = active_record else { return MoveDecision::Allowed };
             if state.is_held() {
-                return MoveDecision::Held { until: state.until(now) };
+                return MoveDecision::Held { until: state.hold_end(now) };
             }
             if state.count() + 1 < MOVES {
                 return MoveDecision::Allowed;
             }
-            let held = State::new(state.original(), State::HELD, now);
-            if record.replace(state, held) {
+            let held_state = State::new(state.original(), State::HELD, now);
+            if record.replace(state, held_state) {
                 return MoveDecision::StartsHold {
                     original: state.original(),
-                    until: held.until(now),
+                    until: held_state.hold_end(now),
                 };
             }
             // The compare-and-swap failed because another worker updated or reassigned the record, so retry.
@@ -87,13 +87,13 @@ impl Moves {
     /// Counts a completed move away from `from`. If another worker has started a hold meanwhile, returns the port to
     /// move back to.
     #[must_use]
-    pub(super) fn count(&self, key: Key, hash: u64, from: Entry, now: Tick) -> Option<Entry> {
+    pub(super) fn record_move(&self, key: Key, hash: u64, from: Entry, now: Tick) -> Option<Entry> {
         for _ in 0..MAX_RETRIES {
             let Some((record, state)) = self.find(key, hash) else {
                 self.claim_record(key, hash, from, now);
                 return None;
             };
-            let next = match (state.is_current(now), state.is_held()) {
+            let next = match (state.is_unexpired(now), state.is_held()) {
                 (true, true) => return Some(state.original()),
                 (true, false) => state.incremented(),
                 (false, _) => State::new(from, 1, now),
@@ -107,11 +107,11 @@ impl Moves {
 
     /// Allocates a move-tracking record for a MAC address's first move, if one is available.
     fn claim_record(&self, key: Key, hash: u64, from: Entry, now: Tick) {
-        let states = self.set(hash).iter().map(|record| (record, record.state()));
+        let states = self.bucket_of(hash).iter().map(|record| (record, record.state()));
         let rank = |&(_, state): &(&Record, State)| match state {
             State::VACANT => 0,
             State::CLAIMED => State::HELD,
-            state if !state.is_current(now) => 0,
+            state if !state.is_unexpired(now) => 0,
             state => state.count(),
         };
         let Some((record, state)) = states.min_by_key(rank) else { return };
@@ -122,15 +122,15 @@ impl Moves {
     }
 
     fn find(&self, key: Key, hash: u64) -> Option<(&Record, State)> {
-        self.set(hash).iter().find_map(|record| {
+        self.bucket_of(hash).iter().find_map(|record| {
             let state = record.state();
-            (state.is_taken() && record.key.load(Ordering::Acquire) == key.0)
+            (state.has_key() && record.key.load(Ordering::Acquire) == key.0)
                 .then_some((record, state))
         })
     }
 
     /// The records for a hash. Uses other bits than those that select the FDB buckets of small tables.
-    fn set(&self, hash: u64) -> &[Record; WAYS] {
+    fn bucket_of(&self, hash: u64) -> &[Record; WAYS] {
         let bits = usize::try_from(hash >> 16 & 0xffff_ffff).unwrap_or(0);
         &self.0[bits % self.0.len()]
     }
@@ -171,7 +171,7 @@ impl State {
         Self(u64::from(original.port.0) << 48 | generation << 32 | count | since)
     }
 
-    fn is_taken(self) -> bool {
+    fn has_key(self) -> bool {
         self != Self::VACANT && self != Self::CLAIMED
     }
 
@@ -209,12 +209,12 @@ impl State {
         if age > Self::TICK_MASK - WINDOW { 0 } else { age }
     }
 
-    fn until(self, now: Tick) -> Tick {
+    fn hold_end(self, now: Tick) -> Tick {
         now.after(HOLD.saturating_sub(self.age(now)))
     }
 
     /// Whether the window or the hold is still running.
-    fn is_current(self, now: Tick) -> bool {
+    fn is_unexpired(self, now: Tick) -> bool {
         self.age(now) < if self.is_held() { HOLD } else { WINDOW }
     }
 }
@@ -230,7 +230,7 @@ mod tests {
         Key::new(SegmentId(7), MacAddr([2, 0, a, b, c, d])).unwrap()
     }
 
-    fn at(port: u16) -> Entry {
+    fn entry_on(port: u16) -> Entry {
         Entry { port: PortId(port), generation: PortGeneration::new(257).unwrap() }
     }
 
@@ -238,7 +238,7 @@ mod tests {
     fn try_move(moves: &Moves, host: u32, hash: u64, from: u16, now: u32) -> MoveDecision {
         let decision = moves.check_move(key(host), hash, Tick(now));
         if decision == MoveDecision::Allowed {
-            assert_eq!(moves.count(key(host), hash, at(from), Tick(now)), None);
+            assert_eq!(moves.record_move(key(host), hash, entry_on(from), Tick(now)), None);
         }
         decision
     }
@@ -251,24 +251,24 @@ mod tests {
                 assert_eq!(try_move(&moves, 1, 9, n, start + u32::from(n)), MoveDecision::Allowed);
             }
             let until = Tick(start + 4 + HOLD);
-            let hold = MoveDecision::StartsHold { original: at(0), until };
+            let hold = MoveDecision::StartsHold { original: entry_on(0), until };
             assert_eq!(try_move(&moves, 1, 9, 4, start + 4), hold);
             assert_eq!(
                 try_move(&moves, 2, 9, 4, start + 4),
                 MoveDecision::Allowed,
                 "another address"
             );
-            let last = start + 4 + HOLD - 1;
-            assert_eq!(try_move(&moves, 1, 9, 0, last), MoveDecision::Held { until });
+            let last_held_tick = start + 4 + HOLD - 1;
+            assert_eq!(try_move(&moves, 1, 9, 0, last_held_tick), MoveDecision::Held { until });
             for n in 0..4 {
                 assert_eq!(
-                    try_move(&moves, 1, 9, 6, last + 1 + n),
+                    try_move(&moves, 1, 9, 6, last_held_tick + 1 + n),
                     MoveDecision::Allowed,
                     "the count restarts"
                 );
             }
             assert!(
-                matches!(try_move(&moves, 1, 9, 1, last + 5), MoveDecision::StartsHold { original, .. } if original == at(6))
+                matches!(try_move(&moves, 1, 9, 1, last_held_tick + 5), MoveDecision::StartsHold { original, .. } if original == entry_on(6))
             );
         }
     }

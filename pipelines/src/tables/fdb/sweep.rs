@@ -91,7 +91,7 @@ impl Sweeper {
     fn free(&self, bucket: usize, way: usize) {
         let line = &self.table.lines[bucket];
         let guard = self.table.locks.try_one(bucket);
-        let was_never_full = guard.is_some() && !bucket::was_full(line);
-        Slot::at(line, way).free(if was_never_full { EMPTY } else { FREED });
+        let was_never_full = guard.is_some() && !bucket::was_ever_full(line);
+        Slot::at(line, way).mark_free(if was_never_full { EMPTY } else { FREED });
     }
 }

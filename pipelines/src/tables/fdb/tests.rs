@@ -33,7 +33,7 @@ fn sweep(table: &Arc<Table>, keep: impl FnMut(&Row) -> bool) -> usize {
     count
 }
 
-fn assert_counted(table: &Table) {
+fn assert_counts_match(table: &Table) {
     let mut counts = HashMap::new();
     for row in table.iter() {
         *counts.entry(row.entry.port).or_insert(0) += 1;
@@ -86,7 +86,7 @@ fn move_respects_the_limit_of_the_new_port() {
     assert_eq!(table.learn(key(1), at(2), Tick(1), 1), Learned::Refused);
     assert_eq!(table.learn(key(1), at(2), Tick(1), 2), Learned::Moved { from: PortId(1) });
     assert_eq!(table.lookup(key(1), Tick(1), AGEING), Some(at(2)));
-    assert_counted(&table);
+    assert_counts_match(&table);
 }
 
 /// Learns an address on port 1, and moves it between other ports until it is damped.
@@ -104,35 +104,35 @@ fn flap(table: &Table, now: Tick) -> Learned {
 fn flapping_address_is_held_at_its_original_port() {
     let table = table(lines_for(67), 4);
     let (now, until) = (Tick(1000), Tick(1000 + HOLD));
-    let held = Learned::Damped { at: PortId(1), until };
-    assert_eq!(flap(&table, now), held);
+    let damped = Learned::Damped { at: PortId(1), until };
+    assert_eq!(flap(&table, now), damped);
     assert_eq!(table.lookup(key(1), now, AGEING), Some(at(1)), "where it was before");
-    assert_counted(&table);
-    let last = Tick(until.0 - 1);
+    assert_counts_match(&table);
+    let last_held_tick = Tick(until.0 - 1);
     for port in [2, 3] {
-        assert_eq!(table.learn(key(1), at(port), last, 67), held);
+        assert_eq!(table.learn(key(1), at(port), last_held_tick, 67), damped);
     }
-    assert_eq!(table.learn(key(1), at(1), last, 67), Learned::Refreshed);
-    assert_eq!(table.learn(key(2), at(3), last, 67), Learned::New, "others are free");
+    assert_eq!(table.learn(key(1), at(1), last_held_tick, 67), Learned::Refreshed);
+    assert_eq!(table.learn(key(2), at(3), last_held_tick, 67), Learned::New, "others are free");
     assert_eq!(table.learn(key(1), at(3), until, 67), Learned::Moved { from: PortId(1) });
     assert_eq!(table.learn(key(1), at(3), until, 67), Learned::Known);
-    assert_counted(&table);
+    assert_counts_match(&table);
 }
 
 #[test]
 fn flapping_mac_stays_on_its_current_port_if_its_original_port_is_at_its_limit() {
     let table = table(lines_for(67), 4);
-    let fill = |host, port| table.learn(key(host), at(port), Tick(1), 1);
-    assert_eq!(fill(1, 1), Learned::New);
-    assert_eq!(fill(1, 2), Learned::Moved { from: PortId(1) });
-    assert_eq!(fill(2, 1), Learned::New, "fills the original port");
+    let learn_one = |host, port| table.learn(key(host), at(port), Tick(1), 1);
+    assert_eq!(learn_one(1, 1), Learned::New);
+    assert_eq!(learn_one(1, 2), Learned::Moved { from: PortId(1) });
+    assert_eq!(learn_one(2, 1), Learned::New, "fills the original port");
     for port in [3, 2, 3] {
-        assert!(matches!(fill(1, port), Learned::Moved { .. }));
+        assert!(matches!(learn_one(1, port), Learned::Moved { .. }));
     }
-    assert_eq!(fill(1, 2), Learned::Damped { at: PortId(3), until: Tick(1 + HOLD) });
+    assert_eq!(learn_one(1, 2), Learned::Damped { at: PortId(3), until: Tick(1 + HOLD) });
     assert_eq!(table.lookup(key(1), Tick(1), AGEING), Some(at(3)));
-    assert_eq!(fill(1, 3), Learned::Known);
-    assert_counted(&table);
+    assert_eq!(learn_one(1, 3), Learned::Known);
+    assert_counts_match(&table);
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn slot_of_a_removed_entry_is_reused_only_after_its_grace_period() {
     sweeper.recycle(retired);
     assert_eq!(table.learn(key(9), at(1), Tick(1), NO_LIMIT), Learned::New);
     assert_eq!(table.lookup(key(9), Tick(1), AGEING), Some(at(1)));
-    assert_counted(&table);
+    assert_counts_match(&table);
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn full_bucket_evicts_only_from_a_port_with_at_least_two_more_entries() {
     assert_eq!(sweep(&table, |_| true), 1);
     assert_eq!(table.learn(key(9), at(1), Tick(1), NO_LIMIT), Learned::New);
     assert_eq!(table.learn(key(8), at(1), Tick(1), NO_LIMIT), Learned::Full, "two against two");
-    assert_counted(&table);
+    assert_counts_match(&table);
 }
 
 #[test]
@@ -205,16 +205,16 @@ fn mac_flood_does_not_evict_other_ports() {
     }
     assert!(hosts.is_empty(), "{hosts:?} not learned after eight sweeps");
     assert_eq!((table.port_len(PortId(1)), table.port_len(PortId(2))), (67, 67));
-    assert_counted(&table);
+    assert_counts_match(&table);
 }
 
 #[test]
 fn mac_flood_stops_at_the_port_limit() {
     let table = table(lines_for(1000), 2);
-    let refused = (0..10_000)
+    let refused_count = (0..10_000)
         .filter(|&host| table.learn(key(host), at(1), Tick(1), 67) == Learned::Refused)
         .count();
-    assert_eq!((table.len(), refused), (67, 10_000 - 67));
+    assert_eq!((table.len(), refused_count), (67, 10_000 - 67));
 }
 
 #[test]
@@ -284,7 +284,7 @@ impl Model {
                 *generation = generation.next();
             }
         }
-        assert_counted(&self.table);
+        assert_counts_match(&self.table);
     }
 
     fn learn(&mut self, host: u32, port: u16) {
@@ -308,7 +308,7 @@ impl Model {
                 return;
             }
             Learned::Refused => return assert!(old_len >= self.limit),
-            Learned::Evicted { from } => return self.evicted(from, old_len),
+            Learned::Evicted { from } => return self.check_eviction(from, old_len),
             Learned::Full => return assert!(self.table.slots() < 300, "room for all"),
             Learned::Busy => panic!("busy with one thread"),
         }
@@ -316,8 +316,8 @@ impl Model {
     }
 
     /// Checks that exactly one address was evicted, from a port that had at least two more entries than the learning port.
-    fn evicted(&mut self, from: PortId, other: u32) {
-        assert!(self.table.port_len(from) > other);
+    fn check_eviction(&mut self, from: PortId, learner_len: u32) {
+        assert!(self.table.port_len(from) > learner_len);
         let keys: Vec<_> = self.table.iter().map(|row| row.key).collect();
         let old_len = self.learned.len();
         self.learned.retain(|&host, (entry, _)| {

@@ -37,7 +37,7 @@ impl<'t> View<'t> {
         let hash = self.hash(key);
         let primary = &self.lines[self.primary_index(hash)];
         match bucket::find(primary, key) {
-            None if bucket::was_full(primary) => {
+            None if bucket::was_ever_full(primary) => {
                 bucket::find(&self.lines[self.secondary_index(hash)], key)
             }
             found => found,
@@ -54,17 +54,17 @@ impl<'t> View<'t> {
 
     #[inline(always)]
     pub(super) fn primary_index(self, hash: u64) -> usize {
-        self.scale(hash >> 32)
+        self.line_index(hash >> 32)
     }
 
     #[inline(always)]
     pub(super) fn secondary_index(self, hash: u64) -> usize {
-        self.scale(hash & 0xffff_ffff)
+        self.line_index(hash & 0xffff_ffff)
     }
 
     /// Maps 32 hash bits evenly to a bucket index. There are at most 2^28 buckets.
     #[inline(always)]
-    fn scale(self, bits: u64) -> usize {
+    fn line_index(self, bits: u64) -> usize {
         ((bits * self.lines.len() as u64) >> 32) as usize
     }
 }

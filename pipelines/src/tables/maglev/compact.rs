@@ -31,10 +31,10 @@ pub(super) struct Compact {
 /// The inverse of a backend's [`Permutation`]: it gives each slot's rank in that backend's order of preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ranking {
-    number: u16,
+    backend_index: u16,
     /// The rank of slot 0; `step` is what each further slot adds to the rank.
-    first: u32,
-    step: u32,
+    first_rank: u32,
+    rank_step: u32,
     /// The smallest weight of all backends divided by this backend's, in 16.16 fixed point. `None` if all weights are equal.
     inverse_weight: Option<u32>,
 }
@@ -46,37 +46,37 @@ impl Compact {
         let min_weight = permutations.iter().map(|permutation| permutation.weight).min()?;
         let is_weighted = permutations.iter().any(|permutation| permutation.weight != min_weight);
         let ranking = |permutation: &Permutation| {
-            let step = inverse(permutation.step);
+            let rank_step = inverse_mod(permutation.skip);
             let inverse_weight = is_weighted.then(|| (min_weight << 16) / permutation.weight);
             Ranking {
-                number: permutation.number,
-                first: multiply(SIZE - permutation.offset, step),
-                step,
+                backend_index: permutation.backend_index,
+                first_rank: mul_mod(SIZE - permutation.offset, rank_step),
+                rank_step,
                 inverse_weight,
             }
         };
         let rankings: Arc<[_]> = permutations.iter().map(ranking).collect();
-        let exceptions = exceptions(&rankings, owners);
+        let exceptions = find_exceptions(&rankings, owners);
         (exceptions.len() < MAX_EXCEPTIONS)
             .then(|| Self { rankings, exceptions: exceptions.into() })
     }
 
     #[inline(never)]
-    pub(super) fn owner(&self, slot: u32) -> u16 {
+    pub(super) fn backend_at(&self, slot: u32) -> u16 {
         let word = match self.exceptions.binary_search_by_key(&slot, |word| word >> INDEX_BITS) {
             Ok(position) => self.exceptions[position],
             Err(_) => {
                 let rankings = (0..).zip(&*self.rankings);
-                let arrivals =
-                    rankings.map(|(index, ranking)| ranking.arrival(ranking.rank(slot), index));
-                arrivals.min().unwrap_or_default()
+                let claim_times =
+                    rankings.map(|(index, ranking)| ranking.claim_time(ranking.rank(slot), index));
+                claim_times.min().unwrap_or_default()
             }
         };
-        self.rankings.get(index_in(word)).map_or(0, |ranking| ranking.number)
+        self.rankings.get(unpack_index(word)).map_or(0, |ranking| ranking.backend_index)
     }
 
     #[cfg(test)]
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         size_of_val(&*self.rankings) + size_of_val(&*self.exceptions)
     }
 }
@@ -84,13 +84,13 @@ impl Compact {
 impl Ranking {
     #[inline(always)]
     fn rank(self, slot: u32) -> u32 {
-        (self.first + multiply(slot, self.step)) % SIZE
+        (self.first_rank + mul_mod(slot, self.rank_step)) % SIZE
     }
 
     /// The estimated time at which this backend reaches `rank` while the table is filled, with `index` in the lowest bits. It is below
     /// 2^31.
     #[inline(always)]
-    fn arrival(self, rank: u32, index: u32) -> u32 {
+    fn claim_time(self, rank: u32, index: u32) -> u32 {
         let time = self.inverse_weight.map_or(rank, |inverse_weight| {
             let scaled = (log2(SIZE) - log2(SIZE - rank)) * u64::from(inverse_weight);
             u32::try_from(scaled >> 11).unwrap_or_default()
@@ -100,17 +100,17 @@ impl Ranking {
 }
 
 /// The slots whose backend in the filled table differs from the one that the formula predicts.
-fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
+fn find_exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
     let mut earliest_times = vec![i32::MAX; RING_SIZE.next_multiple_of(LANES as usize)];
     for (index, ranking) in (0..).zip(rankings) {
         let mut slots = 0..;
         let mut ranks = [(); LANES as usize]
             .map(|()| slots.next().map_or(0, |position| ranking.rank(position)));
-        let step = multiply(LANES, ranking.step);
+        let step = mul_mod(LANES, ranking.rank_step);
         // Signed, because SSE2 has no unsigned comparison.
         for times in earliest_times.as_chunks_mut::<{ LANES as usize }>().0 {
             for (time, rank) in times.iter_mut().zip(&mut ranks) {
-                *time = ranking.arrival(*rank, index).cast_signed().min(*time);
+                *time = ranking.claim_time(*rank, index).cast_signed().min(*time);
                 *rank += step;
                 *rank -= if rank.cast_signed() >= SIZE.cast_signed() { SIZE } else { 0 };
             }
@@ -120,11 +120,11 @@ fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
     let chunks = earliest_times.chunks(LANES as usize).zip(owners.chunks(LANES as usize));
     for (first, (times, owners)) in (0..).step_by(LANES as usize).zip(chunks) {
         let pairs = || times.iter().zip(owners);
-        let differs = |(time, owner): (&i32, &u16)| {
+        let is_mispredicted = |(time, owner): (&i32, &u16)| {
             time.cast_unsigned() % (1 << INDEX_BITS) != u32::from(*owner)
         };
-        if pairs().fold(false, |any, pair| any | differs(pair)) {
-            let misses = (first..).zip(pairs()).filter(|(_, pair)| differs(*pair));
+        if pairs().fold(false, |any, pair| any | is_mispredicted(pair)) {
+            let misses = (first..).zip(pairs()).filter(|(_, pair)| is_mispredicted(*pair));
             exceptions.extend(
                 misses.map(|(slot, (_, owner)): (u32, _)| slot << INDEX_BITS | u32::from(*owner)),
             );
@@ -134,19 +134,19 @@ fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
 }
 
 #[inline(always)]
-const fn index_in(word: u32) -> usize {
+const fn unpack_index(word: u32) -> usize {
     word as usize % MAX_CANDIDATES
 }
 
 /// The product modulo the Maglev table's size.
 #[inline(always)]
-fn multiply(a: u32, b: u32) -> u32 {
+fn mul_mod(a: u32, b: u32) -> u32 {
     u32::try_from(u64::from(a) * u64::from(b) % u64::from(SIZE)).unwrap_or_default()
 }
 
 /// The inverse modulo the Maglev table's size: by Fermat's little theorem, `x` to the power of 2^16 - 1.
-fn inverse(x: u32) -> u32 {
-    (1..16).fold(x, |power, _| multiply(multiply(power, power), x))
+fn inverse_mod(x: u32) -> u32 {
+    (1..16).fold(x, |power, _| mul_mod(mul_mod(power, power), x))
 }
 
 /// The binary logarithm in 16.16 fixed point, with an error of about 10 units: linear between powers of two, with a polynomial correction.

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dataplane::wire::protocol;
 
-use crate::packet::address::{Address, Socket, bits, prefix};
+use crate::packet::address::{Address, Socket, network_and_mask, to_bits};
 use crate::packet::rewrite::Ends;
 
 /// The direction of a flow's first packet, as seen from the endpoint that has the ACL.
@@ -67,7 +67,7 @@ impl Ranges {
     pub fn new(prefixes: impl IntoIterator<Item = (IpAddr, u8)>) -> Self {
         let mut ranges: Vec<(u128, u128)> = Vec::new();
         for item in prefixes {
-            let (first, mask) = prefix(item);
+            let (first, mask) = network_and_mask(item);
             let last = first | !mask;
             if item.0.is_ipv6() && first < MAPPED_RANGE.0 && last > MAPPED_RANGE.1 {
                 // A short IPv6 prefix must not match IPv4 addresses.
@@ -89,7 +89,7 @@ impl Ranges {
 
     /// Whether the set contains an address.
     pub fn contains(&self, address: Address) -> bool {
-        let bits = bits(address);
+        let bits = to_bits(address);
         self.0.iter().any(|(first, last)| (*first..=*last).contains(&bits))
     }
 }
@@ -124,7 +124,7 @@ impl Flow {
 /// A compiled ACL. Equal rule lists have the same [hash](Rules::edition).
 pub struct Rules {
     rules: Vec<Rule>,
-    edition: u64,
+    rules_hash: u64,
     hits: Box<[AtomicU64]>,
     /// Bitmaps of [`CHUNK`] rules each. The first one is empty.
     chunks: Vec<Chunk>,
@@ -148,7 +148,7 @@ struct Dimension {
 /// The protocol number of non-IP frames, above all real ones.
 const NON_IP: u128 = 256;
 /// Added to the protocol number for [`Direction::Received`].
-const RECEIVED: u128 = 512;
+const INBOUND_OFFSET: u128 = 512;
 
 impl Rules {
     /// Compiles rules, which are matched in this order.
@@ -164,12 +164,12 @@ impl Rules {
             None => full_range(),
         };
         Self {
-            kinds: builder.dimension(rules.iter().map(kinds)),
-            sources: builder.dimension(rules.iter().map(|rule| addresses(&rule.from))),
-            destinations: builder.dimension(rules.iter().map(|rule| addresses(&rule.to))),
-            ports: builder.dimension(rules.iter().map(ports)),
+            kinds: builder.build(rules.iter().map(protocol_ranges)),
+            sources: builder.build(rules.iter().map(|rule| addresses(&rule.from))),
+            destinations: builder.build(rules.iter().map(|rule| addresses(&rule.to))),
+            ports: builder.build(rules.iter().map(ports)),
             chunks: builder.chunks,
-            edition: hasher.finish() >> 16,
+            rules_hash: hasher.finish() >> 16,
             hits: rules.iter().map(|_| AtomicU64::new(0)).collect(),
             rules,
         }
@@ -178,7 +178,7 @@ impl Rules {
     /// A 48-bit hash of the rule list.
     #[inline(always)]
     pub fn edition(&self) -> u64 {
-        self.edition
+        self.rules_hash
     }
 
     /// Each rule with its hit count.
@@ -188,11 +188,11 @@ impl Rules {
 
     /// Takes over the hit counts of `previous`, if the rules differ at most in their addresses.
     pub fn count_on(&self, previous: &Self) {
-        let kind = |rule: &Rule| {
+        let signature = |rule: &Rule| {
             let has_addresses = [&rule.from, &rule.to].map(Option::is_some);
             (rule.allows, rule.direction, rule.protocol, rule.ports.clone(), has_addresses)
         };
-        if self.rules.iter().map(kind).eq(previous.rules.iter().map(kind)) {
+        if self.rules.iter().map(signature).eq(previous.rules.iter().map(signature)) {
             for (count, previous) in self.hits.iter().zip(&previous.hits) {
                 count.store(previous.load(Ordering::Relaxed), Ordering::Relaxed);
             }
@@ -201,17 +201,17 @@ impl Rules {
 
     /// Finds the first matching rule and counts a hit. Returns its index and whether it allows the flow.
     pub fn judge(&self, flow: &Flow) -> Option<(u32, bool)> {
-        let number = self.first(flow)?;
-        self.hits[number].fetch_add(1, Ordering::Relaxed);
-        Some((u32::try_from(number).ok()?, self.rules[number].allows))
+        let rule_index = self.first_match(flow)?;
+        self.hits[rule_index].fetch_add(1, Ordering::Relaxed);
+        Some((u32::try_from(rule_index).ok()?, self.rules[rule_index].allows))
     }
 
-    fn first(&self, flow: &Flow) -> Option<usize> {
-        let received = if flow.direction == Direction::Received { RECEIVED } else { 0 };
+    fn first_match(&self, flow: &Flow) -> Option<usize> {
+        let received = if flow.direction == Direction::Received { INBOUND_OFFSET } else { 0 };
         let rows = [
             self.kinds.row(flow.protocol.map_or(NON_IP, u128::from) + received)?,
-            self.sources.row(bits(flow.source))?,
-            self.destinations.row(bits(flow.destination.address))?,
+            self.sources.row(to_bits(flow.source))?,
+            self.destinations.row(to_bits(flow.destination.address))?,
             self.ports.row(flow.destination.port.into())?,
         ];
         (0..rows[0].len()).find_map(|chunk_index| {
@@ -237,14 +237,14 @@ impl Dimension {
 }
 
 /// The ranges of direction and protocol that a rule matches. A rule with addresses or ports matches only IP.
-fn kinds(rule: &Rule) -> Vec<(u128, u128)> {
+fn protocol_ranges(rule: &Rule) -> Vec<(u128, u128)> {
     let needs_ip = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
     let (first, last) = match rule.protocol {
         Some(protocol) => (protocol.into(), protocol.into()),
         None if needs_ip => (0, NON_IP - 1),
         None => (0, NON_IP),
     };
-    let (sent, received) = ((first, last), (first + RECEIVED, last + RECEIVED));
+    let (sent, received) = ((first, last), (first + INBOUND_OFFSET, last + INBOUND_OFFSET));
     match rule.direction {
         None => vec![sent, received],
         Some(Direction::Sent) => vec![sent],
@@ -266,7 +266,7 @@ impl DimensionBuilder {
     }
 
     /// Builds one dimension from each rule's ranges, which must neither touch nor overlap.
-    fn dimension(&mut self, rules: impl Iterator<Item = Vec<(u128, u128)>>) -> Dimension {
+    fn build(&mut self, rules: impl Iterator<Item = Vec<(u128, u128)>>) -> Dimension {
         let mut edges = Vec::new();
         for (rule, ranges) in rules.enumerate() {
             let bounds =
@@ -403,9 +403,9 @@ mod tests {
             let rules = (0..unmatched_count).map(|_| unmatched.clone());
             let rules = Rules::new(rules.chain(test_rules.iter().map(|(rule, _)| rule.clone())).collect());
             for flow in flows {
-                let first = test_rules.iter().position(|test_rule| rule_matches(test_rule, &flow));
-                let first = first.map(|first| first + unmatched_count);
-                prop_assert_eq!(rules.first(&flow), first, "{:?}", flow);
+                let first_match = test_rules.iter().position(|test_rule| rule_matches(test_rule, &flow));
+                let first_match = first_match.map(|first| first + unmatched_count);
+                prop_assert_eq!(rules.first_match(&flow), first_match, "{:?}", flow);
             }
         }
     }

@@ -30,7 +30,7 @@ pub struct Inbound {
     key: Key,
     window: Window,
     /// The owning worker's number plus one, or [`NO_OWNER`].
-    owner: AtomicU16,
+    owner_worker: AtomicU16,
     packets: Counter,
     bytes: Counter,
 }
@@ -41,8 +41,8 @@ impl Inbound {
     /// Creates an unused SA with extended sequence numbers and the default anti-replay window.
     pub fn new(spi: Spi, key: Key, peer: PortId) -> Self {
         let (packets, bytes) = Default::default();
-        let (window, owner) = (Window::new(window::DEFAULT_SIZE), AtomicU16::new(NO_OWNER));
-        Self { spi, peer, extended: true, key, window, owner, packets, bytes }
+        let (window, owner_worker) = (Window::new(window::DEFAULT_SIZE), AtomicU16::new(NO_OWNER));
+        Self { spi, peer, extended: true, key, window, owner_worker, packets, bytes }
     }
 
     /// Switches to 32-bit sequence numbers, for peers without ESN.
@@ -77,17 +77,17 @@ impl Inbound {
 
     /// Exports the owner, the counters and the window, for the SA with the same key that takes over in a hot restart.
     pub fn progress(&self) -> Vec<u64> {
-        let counts = [self.owner.load(Relaxed).into(), self.packets(), self.bytes()];
-        counts.into_iter().chain(self.window.words()).collect()
+        let counts = [self.owner_worker.load(Relaxed).into(), self.packets(), self.bytes()];
+        counts.into_iter().chain(self.window.export_state()).collect()
     }
 
     /// Imports another SA's [progress](Self::progress). No worker may be decrypting.
     pub fn take_over(&self, progress: &[u64]) {
         if let [owner, packets, bytes, window @ ..] = progress {
-            self.owner.store(u16::try_from(*owner).unwrap_or(NO_OWNER), Relaxed);
+            self.owner_worker.store(u16::try_from(*owner).unwrap_or(NO_OWNER), Relaxed);
             self.packets.set(*packets);
             self.bytes.set(*bytes);
-            self.window.take_over(window);
+            self.window.import_state(window);
         }
     }
 
@@ -98,7 +98,7 @@ impl Inbound {
 
     /// The full sequence number for the low 32 bits in a header, if it passes the replay check.
     #[inline(always)]
-    pub(crate) fn number(&self, low: u32) -> Result<u64, Reason> {
+    pub(crate) fn check_sequence(&self, low: u32) -> Result<u64, Reason> {
         let number = if self.extended { self.window.extend(low) } else { low.into() };
         self.window.check(number)?;
         Ok(number)
@@ -124,15 +124,15 @@ impl Inbound {
     /// Makes `worker` the owner if there is none. Fails with the other worker that owns the SA.
     #[inline(always)]
     pub(crate) fn claim(&self, worker: WorkerId) -> Result<(), WorkerId> {
-        let (claimant, owner) = (u16::from(worker.0) + 1, self.owner.load(Relaxed));
-        if owner == claimant { Ok(()) } else { self.claim_first(claimant) }
+        let (claimant, owner) = (u16::from(worker.0) + 1, self.owner_worker.load(Relaxed));
+        if owner == claimant { Ok(()) } else { self.claim_unowned(claimant) }
     }
 
     #[cold]
     #[inline(never)]
-    fn claim_first(&self, claimant: u16) -> Result<(), WorkerId> {
+    fn claim_unowned(&self, claimant: u16) -> Result<(), WorkerId> {
         // Relaxed is enough: only a permanent owner ever writes the window.
-        match self.owner.compare_exchange(NO_OWNER, claimant, Relaxed, Relaxed) {
+        match self.owner_worker.compare_exchange(NO_OWNER, claimant, Relaxed, Relaxed) {
             Ok(_) => Ok(()),
             Err(owner) => Err(WorkerId(u8::try_from(owner - 1).unwrap_or(u8::MAX))),
         }
@@ -142,7 +142,7 @@ impl Inbound {
     #[cold]
     pub(crate) fn release_if_unauthenticated(&self) {
         if self.window.top() == 0 {
-            self.owner.store(NO_OWNER, Relaxed);
+            self.owner_worker.store(NO_OWNER, Relaxed);
         }
     }
 }
@@ -159,7 +159,7 @@ impl fmt::Debug for Inbound {
 /// The inbound SAs, by SPI. Clones share unchanged pages.
 #[derive(Debug, Clone)]
 pub struct Table {
-    rows: Rows,
+    index_by_spi: Rows,
     /// Densely packed: the first `rows.len()` entries are in use.
     associations: Pages<Option<Arc<Inbound>>>,
 }
@@ -188,28 +188,28 @@ impl exact::Key for Option<Spi> {
 impl Table {
     /// Creates an empty table. The seed must be random: see [`Map::new`](exact::Map::new).
     pub fn new(seed: u64) -> Self {
-        Self { rows: Rows::new(seed), associations: Pages::default() }
+        Self { index_by_spi: Rows::new(seed), associations: Pages::default() }
     }
 
     /// Whether the table has no SAs.
     #[inline(always)]
     pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        self.index_by_spi.is_empty()
     }
 
     /// The association of an SPI.
     #[inline(always)]
     pub fn find(&self, spi: Spi) -> Option<&Arc<Inbound>> {
-        let Row(row) = self.rows.find(Some(spi))?;
+        let Row(row) = self.index_by_spi.find(Some(spi))?;
         self.associations.row(row as usize)?.as_ref()
     }
 
     /// Inserts an SA, replacing one with the same SPI.
     pub fn insert(&mut self, sa: Arc<Inbound>) {
         let spi = Some(sa.spi);
-        let Row(row) = self.rows.find(spi).unwrap_or_else(|| {
-            let new_row = Row(u32::try_from(self.rows.len()).unwrap_or(u32::MAX));
-            self.rows.insert(spi, new_row);
+        let Row(row) = self.index_by_spi.find(spi).unwrap_or_else(|| {
+            let new_row = Row(u32::try_from(self.index_by_spi.len()).unwrap_or(u32::MAX));
+            self.index_by_spi.insert(spi, new_row);
             new_row
         });
         *self.associations.row_mut(row as usize) = Some(sa);
@@ -217,15 +217,15 @@ impl Table {
 
     /// Removes an SA, and moves the last one into its row.
     pub fn remove(&mut self, spi: Spi) -> Option<Arc<Inbound>> {
-        let Row(row) = self.rows.remove(Some(spi))?;
-        let last = self.associations.row_mut(self.rows.len()).take();
-        if last.as_ref().is_some_and(|last| last.spi == spi) {
-            return last;
+        let Row(row) = self.index_by_spi.remove(Some(spi))?;
+        let last_sa = self.associations.row_mut(self.index_by_spi.len()).take();
+        if last_sa.as_ref().is_some_and(|last| last.spi == spi) {
+            return last_sa;
         }
-        if let Some(last) = &last {
-            self.rows.insert(Some(last.spi), Row(row));
+        if let Some(last) = &last_sa {
+            self.index_by_spi.insert(Some(last.spi), Row(row));
         }
-        std::mem::replace(self.associations.row_mut(row as usize), last)
+        std::mem::replace(self.associations.row_mut(row as usize), last_sa)
     }
 
     /// All SAs, in no order.
@@ -281,8 +281,8 @@ mod tests {
         new.take_over(&old.progress());
         assert_eq!(new.claim(WorkerId(0)), Err(WorkerId(1)));
         assert_eq!((new.packets(), new.bytes(), new.top()), (1, 257, 67));
-        assert_eq!(new.number(67), Err(drops::REPLAYED));
-        assert_eq!(new.number(66), Ok(66));
+        assert_eq!(new.check_sequence(67), Err(drops::REPLAYED));
+        assert_eq!(new.check_sequence(66), Ok(66));
     }
 
     #[test]

@@ -114,14 +114,14 @@ impl Outbound {
 
     /// Allocates the next sequence number and IV for a plaintext of `bytes` bytes; `None` if they are exhausted.
     #[inline(always)]
-    pub(crate) fn take_number(&self, bytes: usize) -> Option<(u64, u64)> {
-        let previous = self.sealed.read();
-        if previous == self.most_packets() {
+    pub(crate) fn next_sequence(&self, bytes: usize) -> Option<(u64, u64)> {
+        let last_sequence = self.sealed.read();
+        if last_sequence == self.most_packets() {
             return None;
         }
         self.sealed.add(1);
         self.bytes.add(bytes as u64);
-        Some((previous + 1, self.first_iv.wrapping_add(previous)))
+        Some((last_sequence + 1, self.first_iv.wrapping_add(last_sequence)))
     }
 
     #[inline(always)]
@@ -184,9 +184,9 @@ mod tests {
     #[test]
     fn sequence_numbers_start_at_one_and_ivs_at_first_iv() {
         let sa = outbound(u64::MAX - 1);
-        assert_eq!(sa.take_number(67), Some((1, u64::MAX - 1)));
-        assert_eq!(sa.take_number(67), Some((2, u64::MAX)));
-        assert_eq!(sa.take_number(67), Some((3, 0)));
+        assert_eq!(sa.next_sequence(67), Some((1, u64::MAX - 1)));
+        assert_eq!(sa.next_sequence(67), Some((2, u64::MAX)));
+        assert_eq!(sa.next_sequence(67), Some((3, 0)));
         assert_eq!((sa.packets(), sa.bytes()), (3, 201));
     }
 
@@ -194,8 +194,8 @@ mod tests {
     fn sequence_numbers_do_not_wrap() {
         for (sa, max) in [(outbound(5).short(), u32::MAX.into()), (outbound(5), u64::MAX)] {
             sa.sealed.add(max - 1);
-            assert_eq!(sa.take_number(0), Some((max, 5_u64.wrapping_add(max - 1))));
-            assert_eq!(sa.take_number(0), None);
+            assert_eq!(sa.next_sequence(0), Some((max, 5_u64.wrapping_add(max - 1))));
+            assert_eq!(sa.next_sequence(0), None);
             assert_eq!(sa.packets(), max);
         }
     }
@@ -203,10 +203,10 @@ mod tests {
     #[test]
     fn exported_sa_stops_sending_and_the_importing_sa_continues_its_sequence() {
         let (old, new) = (outbound(5), outbound(5));
-        assert_eq!(old.take_number(67), Some((1, 5)));
+        assert_eq!(old.next_sequence(67), Some((1, 5)));
         new.take_over(old.give_away());
-        assert_eq!(old.take_number(67), None);
-        assert_eq!(new.take_number(257), Some((2, 6)));
+        assert_eq!(old.next_sequence(67), None);
+        assert_eq!(new.next_sequence(257), Some((2, 6)));
         assert_eq!((new.packets(), new.bytes()), (2, 324));
     }
 

@@ -47,13 +47,13 @@ impl Window {
         self.top.load(Relaxed)
     }
 
-    /// Exports the highest number and the blocks, for [`Window::take_over`].
-    pub(super) fn words(&self) -> impl Iterator<Item = u64> {
+    /// Exports the highest number and the blocks, for [`Window::import_state`].
+    pub(super) fn export_state(&self) -> impl Iterator<Item = u64> {
         std::iter::once(self.top()).chain(self.blocks.iter().map(|block| block.load(Relaxed)))
     }
 
     /// Imports another window's state. If the sizes differ, all numbers up to its highest count as received.
-    pub(super) fn take_over(&self, words: &[u64]) {
+    pub(super) fn import_state(&self, words: &[u64]) {
         let Some((&top, blocks)) = words.split_first() else { return };
         self.top.store(top, Relaxed);
         if blocks.len() == self.blocks.len() {
@@ -70,10 +70,10 @@ impl Window {
     /// (RFC 4303, A2.2). A wrong guess fails the ICV check.
     #[inline(always)]
     pub fn extend(&self, low: u32) -> u64 {
-        let bottom = self.top().saturating_sub(self.size.wrapping_sub(1));
+        let window_start = self.top().saturating_sub(self.size.wrapping_sub(1));
         #[expect(clippy::cast_possible_truncation, reason = "of the lower half")]
-        let distance = low.wrapping_sub(bottom as u32);
-        bottom.wrapping_add(distance.into())
+        let distance = low.wrapping_sub(window_start as u32);
+        window_start.wrapping_add(distance.into())
     }
 
     /// Checks a sequence number without recording it. Call it before the more expensive ICV check.
@@ -105,7 +105,7 @@ impl Window {
         self.check(number)?;
         let top = self.top();
         if number > top {
-            self.clear(top / BLOCK, number / BLOCK);
+            self.clear_blocks(top / BLOCK, number / BLOCK);
             self.top.store(number, Relaxed);
         }
         let (block, bit) = self.block_and_bit(number);
@@ -115,7 +115,7 @@ impl Window {
 
     /// Clears the bitmap blocks after `old` up to `new`, which hold stale bits from before the ring wrapped around.
     #[inline(always)]
-    fn clear(&self, old: u64, new: u64) {
+    fn clear_blocks(&self, old: u64, new: u64) {
         let blocks = (new - old).min(self.blocks.len() as u64);
         for block in new + 1 - blocks..=new {
             self.block(block).store(0, Relaxed);
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     /// The low 32 bits, which are transmitted.
-    fn low(number: u64) -> u32 {
+    fn low_bits(number: u64) -> u32 {
         u32::try_from(number % (1 << 32)).unwrap()
     }
 
@@ -166,7 +166,7 @@ mod tests {
     }
 
     /// The next number's distance from the highest: near, at the window's edge, or far.
-    fn step() -> impl Strategy<Value = i64> {
+    fn sequence_delta() -> impl Strategy<Value = i64> {
         prop_oneof![
             20 => -70i64..70,
             4 => -1_100i64..1_100,
@@ -180,7 +180,7 @@ mod tests {
         #[test]
         fn window_agrees_with_a_set_of_numbers(
             size in prop_oneof![Just(32u32), Just(64), Just(67), Just(257), Just(1_024)],
-            steps in prop::collection::vec(step(), 0..700),
+            steps in prop::collection::vec(sequence_delta(), 0..700),
         ) {
             let (window, mut model) = (Window::new(size), Model::default());
             for step in steps {
@@ -209,7 +209,7 @@ mod tests {
                 window.advance(top).unwrap();
             }
             let number = top.saturating_sub(1_023) + distance;
-            prop_assert_eq!(window.extend(low(number)), number);
+            prop_assert_eq!(window.extend(low_bits(number)), number);
         }
     }
 
@@ -218,10 +218,10 @@ mod tests {
         let numbers = [1, 67, 130, 133, 257];
         let old = Window::new(128);
         numbers.into_iter().for_each(|number| old.advance(number).unwrap());
-        let words: Vec<u64> = old.words().collect();
+        let words: Vec<u64> = old.export_state().collect();
         let [same, larger] = [128, 1_024].map(Window::new);
         for window in [&same, &larger] {
-            window.take_over(&words);
+            window.import_state(&words);
             assert_eq!(window.top(), 257);
             assert_eq!(window.advance(133), Err(drops::REPLAYED));
             assert_eq!(window.advance(259), Ok(()));

@@ -9,11 +9,11 @@ impl Services {
     /// Visits the VIPs and backends that `other` lacks, or whose established connections it treats differently.
     /// Weights and the other backends of a service matter only to new connections.
     pub(crate) fn visit_changed(&self, other: &Self, mut visit: impl FnMut(Address)) {
-        for (listener, service) in changed_range(&self.listeners, &other.listeners, is_same) {
+        for (listener, service) in changed_range(&self.listeners, &other.listeners, is_same_entry) {
             let vip = Some(listener.socket.address);
             service.visit_changed(other.find(*listener), vip, &mut visit);
         }
-        for (frontend, service) in changed_range(&self.published, &other.published, is_same) {
+        for (frontend, service) in changed_range(&self.published, &other.published, is_same_entry) {
             let vip = self.vip_of(*frontend).map(|vip| vip.address);
             service.visit_changed(other.published(*frontend), vip, &mut visit);
         }
@@ -31,10 +31,10 @@ impl Service {
         vip: Option<Address>,
         visit: &mut impl FnMut(Address),
     ) {
-        let frontend = |service: &Self| {
+        let frontend_config = |service: &Self| {
             (service.settings, service.first, service.extra_ports, service.backends.is_empty())
         };
-        let other = other.filter(|other| frontend(other) == frontend(self));
+        let other = other.filter(|other| frontend_config(other) == frontend_config(self));
         let location = |backend: &Backend| (backend.socket, backend.station);
         let mut kept_backends: Vec<_> =
             other.iter().flat_map(|other| &other.backends).map(location).collect();
@@ -46,14 +46,14 @@ impl Service {
     }
 }
 
-fn is_same<K: Eq>(first: &(K, Arc<Service>), second: &(K, Arc<Service>)) -> bool {
+fn is_same_entry<K: Eq>(first: &(K, Arc<Service>), second: &(K, Arc<Service>)) -> bool {
     first.0 == second.0 && Arc::ptr_eq(&first.1, &second.1)
 }
 
 /// `list` without the prefix and the suffix that it shares with `other`.
 fn changed_range<'l, T>(list: &'l [T], other: &[T], is_same: impl Fn(&T, &T) -> bool) -> &'l [T] {
-    let prefix = list.iter().zip(other).take_while(|(a, b)| is_same(a, b)).count();
-    let (list, other) = (&list[prefix..], &other[prefix..]);
+    let prefix_len = list.iter().zip(other).take_while(|(a, b)| is_same(a, b)).count();
+    let (list, other) = (&list[prefix_len..], &other[prefix_len..]);
     let pairs = list.iter().rev().zip(other.iter().rev());
     &list[..list.len() - pairs.take_while(|(a, b)| is_same(a, b)).count()]
 }

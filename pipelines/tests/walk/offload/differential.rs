@@ -43,15 +43,15 @@ type Publish = fn(&mut Offloaded, &dyn Fn(&mut Tables));
 
 /// Returns the number of offloaded packets, or the first difference.
 fn compare(publish: Publish) -> Result<usize, String> {
-    let mut offloaded = Offloaded::new(Bench::with(route));
+    let mut offloaded = Offloaded::new(Bench::with(add_routing));
     let (baseline, mut expected, mut hits) = (offloaded.bench.tables(), vec![[0; 4]; 3], 0);
     for step in samples(steps()).take(STEPS) {
         match step {
             Step::Send(port, frame, times) => {
                 for _ in 0..times {
-                    let kernel_out = offloaded.run(port, &frame);
+                    let kernel_frame = offloaded.run(port, &frame);
                     let outcome = offloaded.bench.send(port, &frame);
-                    let Some(kernel_out) = kernel_out else { continue };
+                    let Some(kernel_out) = kernel_frame else { continue };
                     let [(to, ref walk_out, _)] = outcome.out[..] else {
                         return Err(format!("{frame:02x?} is offloaded, but has {outcome:?}"));
                     };
@@ -72,7 +72,7 @@ fn compare(publish: Publish) -> Result<usize, String> {
         }
     }
     offloaded.sweep_after(Duration::ZERO);
-    let counts = offloaded.counts();
+    let counts = offloaded.offload_counters();
     if counts == expected { Ok(hits) } else { Err(format!("{counts:?}, expected {expected:?}")) }
 }
 
@@ -133,8 +133,8 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>)> {
     let flags = prop::sample::select(&[ACK, ACK, ACK, ACK, SYN, SYN | ACK, FIN | ACK, RST][..]);
     let flow = (0..2_u8, 0..3_u8, any::<[bool; 4]>());
     let payload = prop_oneof![4 => 0..67_usize, 1 => 1200..1500_usize];
-    let damage = prop::option::weighted(0.3, (0..74_usize, any::<u8>()));
-    (flow, flags, payload, damage).prop_map(|((from, to, choices), flags, payload, damage)| {
+    let corruption = prop::option::weighted(0.3, (0..74_usize, any::<u8>()));
+    (flow, flags, payload, corruption).prop_map(|((from, to, choices), flags, payload, damage)| {
         let [is_v6, is_tcp, is_routed, is_reply] = choices;
         let (dst_mac, destination): (MacAddr, _) = match (to == from, is_routed) {
             (true, _) => (GATEWAY, (ip(VIPS[usize::from(is_v6)]), 80)),
@@ -142,8 +142,8 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>)> {
             (false, false) => (mac(to), (address(to, is_v6), if is_reply { 40_000 } else { 8080 })),
         };
         let source = (address(from, is_v6), if destination.1 == 40_000 { 8080 } else { 40_000 });
-        let transport = is_tcp.then_some(flags);
-        let mut frame = segment([mac(from), dst_mac], [source, destination], transport, payload);
+        let tcp_flags = is_tcp.then_some(flags);
+        let mut frame = segment([mac(from), dst_mac], [source, destination], tcp_flags, payload);
         corrupt(&mut frame, damage);
         (from.into(), frame)
     })

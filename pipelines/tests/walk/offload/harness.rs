@@ -15,7 +15,7 @@ const HOOKS: [Hook; 2] = [Hook::Veth, Hook::HostLink];
 const DEVICES: [DeviceId; 3] = [DeviceId::private(1), DeviceId::on_host(1), DeviceId::private(67)];
 
 /// The sweeper's clock starts far ahead of the kernel's, so that the kernel never stops forwarding for lack of sweeps.
-const CLOCK: u64 = 1 << 62;
+const CLOCK_OFFSET: u64 = 1 << 62;
 
 /// The test switch with flow offload. Ports 0 and 1 send through the tc programs, and port 2 can receive from them. If port 1 is a trunk,
 /// it acts as a parent device.
@@ -132,11 +132,11 @@ impl Offloaded {
     pub(super) fn sweep_after(&mut self, time: Duration) {
         self.bench.wait(time);
         let now = self.bench.now();
-        self.sweeper.sweep(&self.bench.tables(), now, Nanos(CLOCK + now.0));
+        self.sweeper.sweep(&self.bench.tables(), now, Nanos(CLOCK_OFFSET + now.0));
     }
 
     /// The offloaded packets and bytes that each port has received and sent, as of the last sweep.
-    pub(super) fn counts(&self) -> Vec<[u64; 4]> {
+    pub(super) fn offload_counters(&self) -> Vec<[u64; 4]> {
         let counts = |Device { counters, .. }: &Device| {
             [&counters.rx_packets, &counters.rx_bytes, &counters.tx_packets, &counters.tx_bytes]
                 .map(|counter| counter.read())
@@ -159,7 +159,7 @@ impl Offloaded {
 
     fn revalidate_in(&mut self, scope: &Scope) {
         let now = self.bench.now();
-        self.sweeper.revalidate_in(scope, &self.bench.tables(), now, Nanos(CLOCK + now.0));
+        self.sweeper.revalidate_in(scope, &self.bench.tables(), now, Nanos(CLOCK_OFFSET + now.0));
     }
 }
 

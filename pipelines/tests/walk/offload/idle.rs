@@ -3,12 +3,12 @@
 use dataplane::flows::SLOTS;
 
 use super::harness::Offloaded;
-use super::{SWEEP_INTERVAL, connected, reply, request, segment, with_backends};
+use super::{SWEEP_INTERVAL, reply, request, segment, with_backends, with_connection};
 use crate::prelude::*;
 
 #[test]
 fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {
-    let mut offloaded = connected();
+    let mut offloaded = with_connection();
     pause(&mut offloaded, 120);
     assert!(offloaded.send(0, &request(ACK)) && offloaded.send(1, &reply(ACK)));
     let mut seconds = IdleTimeout::TCP.seconds() - 100;

@@ -30,7 +30,7 @@ fn one_offloaded_flow_covers_all_connections_between_endpoints_without_nat_or_ac
 
 #[test]
 fn conntrack_follows_an_offloaded_connection() {
-    let mut offloaded = connected();
+    let mut offloaded = with_connection();
     assert_eq!(offloaded.phases(), [Phase::Opening]);
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.phases(), [Phase::Open]);
@@ -44,7 +44,7 @@ fn conntrack_follows_an_offloaded_connection() {
 
 #[test]
 fn a_bad_header_checksum_is_not_routed_in_an_offloaded_flow() {
-    let mut offloaded = Offloaded::new(Bench::with(route));
+    let mut offloaded = Offloaded::new(Bench::with(add_routing));
     let ends = [(address(0, false), 40_000), (address(2, false), 80)];
     let mut frame = segment([mac(0), GATEWAY], ends, Some(ACK), 0);
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
@@ -68,7 +68,7 @@ fn reply_of_a_newly_added_backend_is_translated_before_flows_are_revalidated() {
 
 #[test]
 fn reset_connection_stays_closed() {
-    let mut offloaded = connected();
+    let mut offloaded = with_connection();
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &request(ACK)) && !offloaded.send(0, &request(RST)));
     offloaded.sweep_after(SWEEP_INTERVAL);
@@ -77,7 +77,7 @@ fn reset_connection_stays_closed() {
 
 #[test]
 fn forged_rst_and_second_syn_ack_act_as_without_offload() {
-    let mut offloaded = connected();
+    let mut offloaded = with_connection();
     assert!(!offloaded.send(0, &request(RST)) && !offloaded.send(0, &request(ACK)));
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.phases(), [Phase::Open]);
@@ -89,7 +89,7 @@ fn forged_rst_and_second_syn_ack_act_as_without_offload() {
 fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offload() {
     let packets = [(0, request(SYN)), (0, request(ACK)), (0, request(FIN | ACK))];
     let replies = [(1, reply(SYN | ACK)), (1, reply(ACK)), (1, reply(FIN | ACK))];
-    let (packets, mut offloaded) = ([packets, replies].concat(), connected());
+    let (packets, mut offloaded) = ([packets, replies].concat(), with_connection());
     let mut without_offload = with_backends(&[(1, 1)]);
     // Tries every sequence of three packets: each base-6 digit of `number` selects one.
     for number in 0..packets.len().pow(3) {
@@ -141,7 +141,7 @@ fn offloaded_packets_refresh_the_idle_timeout() {
 
 #[test]
 fn flow_inherited_from_the_last_release_keeps_its_backend() {
-    let old_process = connected();
+    let old_process = with_connection();
     old_process.programs.table().entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
     let translated = old_process.run(0, &request(ACK)).unwrap();
     // New connections now go to the other backend.
@@ -212,7 +212,7 @@ fn kernel_offload_stops_during_tracing_and_when_the_daemon_stops_renewing_it() {
 
 #[test]
 fn trace_keeps_unselected_flows_offloaded() {
-    let mut offloaded = connected();
+    let mut offloaded = with_connection();
     let port_filter = |port| Filter { l4_port: Some(port), ..Filter::ANY };
     offloaded.bench.trace_filtered(port_filter(53), 0, &request(ACK));
     assert!(offloaded.send(0, &request(ACK)) && offloaded.send(1, &reply(ACK)));
@@ -223,7 +223,7 @@ fn trace_keeps_unselected_flows_offloaded() {
 
 #[test]
 fn a_reply_with_another_dscp_is_translated() {
-    let mut offloaded = connected();
+    let mut offloaded = with_connection();
     let mut marked_reply = reply(ACK);
     set_class(&mut marked_reply, 0x10);
     assert_eq!(offloaded.run(1, &marked_reply), None);
@@ -236,10 +236,10 @@ fn a_new_acl_blocks_existing_offloaded_flows_to_a_udp_server() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 0, &[ANY])));
     let ends = [(ip_of(0, false), 40_000), (ip_of(1, false), 53)];
     let query = segment([mac(0), mac(1)], ends, None, 7);
-    let answer = segment([mac(1), mac(0)], [ends[1], ends[0]], None, 7);
+    let response = segment([mac(1), mac(0)], [ends[1], ends[0]], None, 7);
     for _ in 0..3 {
         offloaded.send(0, &query);
-        offloaded.send(1, &answer);
+        offloaded.send(1, &response);
     }
     assert_eq!(offloaded.flows(), 2);
     offloaded.change(|tables| set_acl(tables, 1, &[OUTBOUND_ONLY]));
@@ -249,7 +249,7 @@ fn a_new_acl_blocks_existing_offloaded_flows_to_a_udp_server() {
 
 #[test]
 fn a_bad_header_checksum_does_not_reach_a_backend() {
-    let (mut offloaded, mut frame) = (connected(), request(ACK));
+    let (mut offloaded, mut frame) = (with_connection(), request(ACK));
     frame[24] ^= 1;
     assert_eq!(offloaded.run(0, &frame), None);
     let outcome = offloaded.bench.send(0, &frame);
@@ -257,7 +257,7 @@ fn a_bad_header_checksum_does_not_reach_a_backend() {
 }
 
 /// Creates a switch with flow offload and one established TCP connection to a service.
-fn connected() -> Offloaded {
+fn with_connection() -> Offloaded {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     assert!(offloaded.send(0, &request(ACK)));

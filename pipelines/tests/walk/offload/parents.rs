@@ -10,7 +10,7 @@ use crate::vlan::{add_trunk_port, trunk};
 const LEARNED_HOST: u8 = 67;
 
 /// Port 1 is the parent, and port 4 another trunk. Returns a frame from the learned host and one to it.
-fn connected() -> (Offloaded, Vec<u8>, Vec<u8>) {
+fn with_parent_flow() -> (Offloaded, Vec<u8>, Vec<u8>) {
     let role = || trunk([(SECURED, Tagging::Native(None))]);
     let add_trunks = |tables: &mut Tables| [1, 4].map(|port| add_trunk_port(tables, port, role()));
     let mut offloaded = Offloaded::new(Bench::with(|tables| _ = add_trunks(tables)));
@@ -25,7 +25,7 @@ fn connected() -> (Offloaded, Vec<u8>, Vec<u8>) {
 
 #[test]
 fn offloaded_packets_refresh_the_fdb_and_flows_end_when_the_mac_ages_out() {
-    let (mut offloaded, inbound, outbound) = connected();
+    let (mut offloaded, inbound, outbound) = with_parent_flow();
     for _ in 0..2 * AGEING {
         assert!(offloaded.send(1, &inbound));
         offloaded.sweep_after(Duration::from_secs(1));
@@ -37,7 +37,7 @@ fn offloaded_packets_refresh_the_fdb_and_flows_end_when_the_mac_ages_out() {
 
 #[test]
 fn an_idle_connection_does_not_refresh_the_fdb() {
-    let (mut offloaded, inbound, outbound) = connected();
+    let (mut offloaded, inbound, outbound) = with_parent_flow();
     offloaded.change(|tables| set_acl(tables, 0, &[ANY]));
     for (port, frame) in [(0, &outbound), (1, &inbound)].repeat(3) {
         offloaded.send(port, frame);
@@ -51,7 +51,7 @@ fn an_idle_connection_does_not_refresh_the_fdb() {
 
 #[test]
 fn mac_move_revokes_offloaded_flows_and_they_do_not_move_the_mac_back() {
-    let (mut offloaded, inbound, outbound) = connected();
+    let (mut offloaded, inbound, outbound) = with_parent_flow();
     offloaded.bench.send(4, &inbound);
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.flows(), 0);

@@ -54,10 +54,10 @@ const CHANGES: &[Change] = &[
             });
         }
     }),
-    ("backend", |tables, host| serve(tables, &[(host, 1)], false, true)),
-    ("weights", |tables, _| serve(tables, &[(1, 0), (70, 2)], false, true)),
-    ("masquerade", |tables, _| serve(tables, &[(1, 1), (70, 1)], true, true)),
-    ("unpublished", |tables, _| serve(tables, &[(1, 1), (70, 1)], false, false)),
+    ("backend", |tables, host| set_service(tables, &[(host, 1)], false, true)),
+    ("weights", |tables, _| set_service(tables, &[(1, 0), (70, 2)], false, true)),
+    ("masquerade", |tables, _| set_service(tables, &[(1, 1), (70, 1)], true, true)),
+    ("unpublished", |tables, _| set_service(tables, &[(1, 1), (70, 1)], false, false)),
     ("no services", |tables, _| tables.segment_mut(SECURED).services = None),
     ("gateway address", |tables, _| {
         let gateway = tables.segment_mut(SECURED).gateway.as_mut().unwrap();
@@ -77,22 +77,22 @@ const CHANGES: &[Change] = &[
 fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
     let single_changes: Vec<_> =
         CHANGES.iter().flat_map(|change| ENDPOINTS.map(|host| (change, host))).collect();
-    let random = samples(vec(select(single_changes.clone()), 2..4)).take(67);
+    let random_changes = samples(vec(select(single_changes.clone()), 2..4)).take(67);
     let mut offloaded = Offloaded::new(Bench::with(configure));
     offloaded.grow_conntrack(1 << 12);
     let (baseline, mut effective_changes) = (offloaded.bench.tables(), BTreeSet::new());
     for (round, sequence) in
-        (0..).zip(single_changes.iter().map(|single| vec![*single]).chain(random))
+        (0..).zip(single_changes.iter().map(|single| vec![*single]).chain(random_changes))
     {
         let mut history = Vec::new();
         for ((name, change), host) in sequence {
             history.push((name, host));
-            if revokes(&mut offloaded, round, |tables| change(tables, host), &history) {
+            if check_revocation(&mut offloaded, round, |tables| change(tables, host), &history) {
                 effective_changes.insert(*name);
             }
         }
         history.push((&"undone", 0));
-        revokes(&mut offloaded, round, |tables| *tables = (*baseline).clone(), &history);
+        check_revocation(&mut offloaded, round, |tables| *tables = (*baseline).clone(), &history);
         // This frees the slots of revoked flows, and lets the other connections expire.
         (0..2).for_each(|_| offloaded.sweep_after(Duration::from_secs(20_000)));
     }
@@ -121,31 +121,31 @@ fn table_change_keeps_the_offloaded_flows_of_unaffected_endpoints() {
 }
 
 /// Opens connections, changes the tables, and checks that partial revalidation misses no flow. Returns whether a flow was revoked.
-fn revokes(
+fn check_revocation(
     offloaded: &mut Offloaded,
     round: u16,
     change: impl FnOnce(&mut Tables),
     history: &[(&&str, u8)],
 ) -> bool {
-    let flows = |offloaded: &Offloaded| {
+    let live_flows = |offloaded: &Offloaded| {
         let live = offloaded.programs.table().entries().filter(Entry::is_live);
         live.map(|entry| entry.decision()).collect::<Vec<_>>()
     };
-    connect(&mut offloaded.bench, 40_000 + round);
+    open_connections(&mut offloaded.bench, 40_000 + round);
     offloaded.revalidate();
-    let before = offloaded.flows();
+    let old_flow_count = offloaded.flows();
     offloaded.change(change);
-    let mut kept_flows = flows(offloaded);
-    let has_revoked = kept_flows.len() < before;
+    let mut kept_flows = live_flows(offloaded);
+    let has_revoked = kept_flows.len() < old_flow_count;
     offloaded.revalidate();
-    let valid_flows = flows(offloaded);
+    let valid_flows = live_flows(offloaded);
     kept_flows.retain(|decision| !valid_flows.contains(decision));
     assert!(kept_flows.is_empty(), "after {history:?}, these are outdated: {kept_flows:?}");
     has_revoked
 }
 
 /// Opens connections between endpoints, to a VIP, to and from the host, and to a published port.
-fn connect(bench: &mut Bench, client_port: u16) {
+fn open_connections(bench: &mut Bench, client_port: u16) {
     let (vip, socket) = ((ip(VIPS[0]), 80), |endpoint, port| (ip_of(endpoint, false), port));
     let mut requests = vec![
         (0, [mac(0), GATEWAY], [socket(0, client_port), vip]),
@@ -183,7 +183,7 @@ fn connect(bench: &mut Bench, client_port: u16) {
 
 /// An overlay with a host port, egress and a published service.
 fn configure(tables: &mut Tables) {
-    route(tables);
+    add_routing(tables);
     overlay_over_v4(tables);
     tables.ports.row_mut(1).policy = Some(Arc::default());
     let row = tables.ports.row_mut(HOST_PORT.into());
@@ -202,12 +202,12 @@ fn configure(tables: &mut Tables) {
     tables.published = Some(Arc::new(published));
     let gateway = Identity::new(GATEWAY, [V4_GATEWAY.into(), ip(VIPS[0])]);
     tables.segment_mut(SECURED).gateway = Some(Arc::new(gateway));
-    serve(tables, &[(1, 1), (70, 1)], false, true);
+    set_service(tables, &[(1, 1), (70, 1)], false, true);
 }
 
 const FRONTEND: Frontend = Frontend { protocol: TCP, is_v4: true, slot: 0, port: 8000 };
 
-fn serve(tables: &mut Tables, backends: &[(u8, u16)], masquerade: bool, is_published: bool) {
+fn set_service(tables: &mut Tables, backends: &[(u8, u16)], masquerade: bool, is_published: bool) {
     let (listener, at_vip) = service(VIPS[0], TCP, backends);
     let settings = Settings { masquerade, ..at_vip.settings() };
     let published = (FRONTEND, Arc::new(Service::new(at_vip.backends().to_vec(), settings)));

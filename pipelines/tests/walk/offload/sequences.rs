@@ -48,7 +48,7 @@ fn offload_changes_neither_packets_nor_conntrack() {
         SwitchPair { offloaded, plain, initial_tables, requests: Default::default(), hits: 0 };
     let history: Vec<_> = samples(steps()).take(STEPS).collect();
     for (number, step) in history.iter().enumerate() {
-        if let Err(difference) = pair.step(*step) {
+        if let Err(difference) = pair.apply_step(*step) {
             let steps = recent_steps(&history[..=number]);
             panic!("step {number}: {difference}\nsteps, from the last one backwards: {steps:#?}");
         }
@@ -63,13 +63,13 @@ fn offload_changes_neither_packets_nor_conntrack() {
 /// be.
 fn bench() -> Bench {
     let table = |seed| Arc::new(Table::new(SharedLines::heap(lines_for(1 << 14)), seed));
-    let mut bench = Bench::with(route);
+    let mut bench = Bench::with(add_routing);
     bench.switch().set_conntrack([table(67), table(257)]);
     bench
 }
 
 impl SwitchPair {
-    fn step(&mut self, step: Step) -> Result<(), String> {
+    fn apply_step(&mut self, step: Step) -> Result<(), String> {
         match step {
             Step::Packet { connection, is_reply, flags, class } => {
                 let (port, frame) = match (is_reply, &self.requests[connection]) {
@@ -125,12 +125,12 @@ impl SwitchPair {
         let expected = self.plain.send(port, &frame);
         // Only ports 0 and 1 have a tc program.
         let kernel_frame = (port < 2).then(|| self.offloaded.run(port, &frame)).flatten();
-        let is_same = match &kernel_frame {
+        let outcomes_match = match &kernel_frame {
             Some(sent) => matches!(&expected.out[..], [(_, only, _)] if only == sent),
             None => self.offloaded.bench.send(port, &frame) == expected,
         };
         self.hits += usize::from(kernel_frame.is_some());
-        if !is_same {
+        if !outcomes_match {
             return Err(format!("{kernel_frame:02x?}, expected {expected:02x?}"));
         }
         Ok(expected)
@@ -196,8 +196,8 @@ fn recent_steps(history: &[Step]) -> Vec<String> {
         Step::Packet { connection, .. } => Some(connection & 1),
         _ => None,
     };
-    let last = history.last().and_then(protocol);
+    let last_protocol = history.last().and_then(protocol);
     let is_related =
-        |step: &&Step| last.zip(protocol(step)).is_none_or(|(last, other)| last == other);
+        |step: &&Step| last_protocol.zip(protocol(step)).is_none_or(|(last, other)| last == other);
     history.iter().rev().filter(is_related).take(100).map(|step| format!("{step:?}")).collect()
 }

@@ -31,10 +31,10 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
         resolve(&bed, 2, GATEWAY, "frontend").pop_first()
     });
     assert_eq!(resolve(&bed, 0, GATEWAY, "frontend"), BTreeSet::from([vip.clone()]));
-    let tasks = replicas.map(|member| plan.addresses(member)[0].to_string()).into();
+    let backend_ips = replicas.map(|member| plan.addresses(member)[0].to_string()).into();
     for client in clients {
         wait_until("the name resolves to both backends", || {
-            resolve(&bed, client, GATEWAY, "tasks.frontend") == tasks
+            resolve(&bed, client, GATEWAY, "tasks.frontend") == backend_ips
         });
         assert_eq!(resolve(&bed, client, GATEWAY, "_80._tcp.frontend SRV").len(), 1);
         assert_eq!(backends_reached(bed.container(client), (ip(&vip), 80)), replicas.into());
@@ -49,9 +49,9 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
 
     let outside = bed.host(2).netns();
     for host in [0, 1] {
-        let published = (plan.host_address(host), 8080);
-        wait_for_server(outside, published);
-        assert_eq!(backends_reached(outside, published), replicas.into(), "by host {host}");
+        let published_addr = (plan.host_address(host), 8080);
+        wait_for_server(outside, published_addr);
+        assert_eq!(backends_reached(outside, published_addr), replicas.into(), "by host {host}");
     }
 
     // The second host's backend fails. That host detects it, and the first learns it from the cluster.
@@ -70,8 +70,8 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
     bed.on(0).run("service rm frontend");
     wait_until("the service is removed on both hosts", || {
         let is_gone = |host| bed.on(host).rows("services").is_empty();
-        let is_named = |client| !resolve(&bed, client, GATEWAY, "frontend").is_empty();
-        is_gone(0) && is_gone(1) && !clients.into_iter().any(is_named)
+        let resolves_name = |client| !resolve(&bed, client, GATEWAY, "frontend").is_empty();
+        is_gone(0) && is_gone(1) && !clients.into_iter().any(resolves_name)
     });
 }
 
@@ -98,8 +98,8 @@ fn a_published_service_is_reachable_through_every_host() {
     for backend in [0, 1] {
         wait_until("the published port reaches the backend", || next_backend() == Some(backend));
     }
-    let served_by: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
-    assert_eq!(served_by, BTreeSet::from([0, 1]));
+    let backends_seen: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
+    assert_eq!(backends_seen, BTreeSet::from([0, 1]));
     // A hot restart keeps the published port, although this host knows the service only from other hosts.
     let mut streams = [(); 7].map(|()| echo::open(&outside, ingress));
     for _ in 0..2 {

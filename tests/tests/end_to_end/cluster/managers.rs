@@ -22,8 +22,8 @@ fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
 #[test]
 fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     let mut bed = Testbed::start(overlay_hosts(&[1]));
-    let file: toml::Table = bed.configuration(0).parse().unwrap();
-    let state = PathBuf::from(file["host"]["state"].as_str().unwrap());
+    let config: toml::Table = bed.configuration(0).parse().unwrap();
+    let state = PathBuf::from(config["host"]["state"].as_str().unwrap());
     bed.stop(0, Exit::Stopped);
     let disk = SmallTmpfs::mount(state);
     bed.launch(0);

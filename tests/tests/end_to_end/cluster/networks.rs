@@ -16,9 +16,9 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
         resolve(&bed, 0, "127.0.0.11", "all") == expected_ips
     });
     let netns = bed.container(3).netns_name();
-    let line =
+    let create_command =
         format!("endpoint create again --network app --netns {netns} --address {}", addresses[0]);
-    assert_contains(&bed.on(1).error_of(&*line), "is allocated to `host-1`");
+    assert_contains(&bed.on(1).error_of(&*create_command), "is allocated to `host-1`");
     assert_contains(&bed.on(0).error_of("network rm app"), "(app-0)");
 
     bed.on(0).run("endpoint rm app-0");
@@ -58,7 +58,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             if is_blocked {
                 thread::sleep(BLOCK_TIME);
                 assert_eq!(statistic(0, "changes"), 2, "the blocked endpoint has not converged");
-                router.unblock();
+                router.stop_dropping();
             }
             wait_until("the convergence is measured", || statistic(0, "changes") == member as u64);
             let elapsed = started.elapsed();

@@ -19,11 +19,11 @@ fn hosts_are_upgraded_one_by_one() {
             bed.wait_for_ping([2, 0]);
             bed.stop(host, Exit::Stopped);
         }
-        bed.launch_program(host, &next_heddle());
+        bed.launch_program(host, &next_version_heddle());
         bed.reconfigure(host, |text| without_peers(&text));
         for observer in 0..3 {
             wait_within("the host has the new protocol versions", ELECTION_TIMEOUT, || {
-                versions(&bed, observer) == expected
+                protocol_versions(&bed, observer) == expected
             });
         }
         let network = format!("made-by-{host}");
@@ -56,6 +56,6 @@ fn a_hot_restart_loses_no_packet_in_any_cluster_network() {
 }
 
 /// The protocol version of each member, as `host` knows it.
-fn versions(bed: &Testbed<Overlay>, host: usize) -> Vec<u64> {
+fn protocol_versions(bed: &Testbed<Overlay>, host: usize) -> Vec<u64> {
     status(bed, host).members.iter().map(|member| member.version.into()).collect()
 }

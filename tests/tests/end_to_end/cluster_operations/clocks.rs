@@ -34,11 +34,11 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     let issue_time = |host: &Machine| -> u64 {
         host.run(&format!("{grep} | grep -o '[0-9]*$'")).parse().unwrap()
     };
-    let before = issue_time(b);
+    let old_issue_time = issue_time(b);
     shift_clock(&[a, b], "+200d");
     check_cluster("expired");
     for host in [a, b] {
-        let is_renewed = || issue_time(host) > before + 199 * 86_400;
+        let is_renewed = || issue_time(host) > old_issue_time + 199 * 86_400;
         wait_within("the certificate is renewed", CONVERGENCE_TIMEOUT, is_renewed);
     }
 }

@@ -49,12 +49,12 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
 fn a_rolled_back_leader_or_follower_catches_up() {
     let bed = start::<3>();
     deploy_service(&bed, &["manager", "manager"]);
-    let with_role =
+    let find_by_role =
         |leads| status(&bed.hosts[0]).members.iter().position(|member| member.leads == leads);
     let mut subnets = Vec::new();
     for (leads, prefix) in [(true, "first"), (false, "second")] {
-        let number = with_role(leads).unwrap();
-        let (host, other_manager) = (&bed.hosts[number], &bed.hosts[(number + 1) % 3]);
+        let host_index = find_by_role(leads).unwrap();
+        let (host, other_manager) = (&bed.hosts[host_index], &bed.hosts[(host_index + 1) % 3]);
         let new_subnets = roll_back(&[host], || {
             let new_subnets = create_networks(other_manager, prefix);
             assert_eq!(subnet(host, &format!("{prefix}-2")), new_subnets[2]);

@@ -4,7 +4,7 @@ use super::*;
 use crate::tutorial::run_blocks;
 
 pub(super) const MANUAL_PAGE: &str = include_str!("../../../../docs/cluster-operations.md");
-const BACKUP: &str = "lib/heddle-cluster.backup";
+const BACKUP_PATH: &str = "lib/heddle-cluster.backup";
 
 #[test]
 fn documented_cluster_commands_work() {
@@ -13,29 +13,29 @@ fn documented_cluster_commands_work() {
     let mut blocks = MANUAL_PAGE
         .match_indices("```console")
         .map(|(start, _)| MANUAL_PAGE[start..].split_once("\n```\n").unwrap().0);
-    let mut run_next = |expected: &str| {
+    let mut run_next_block = |expected: &str| {
         let block = blocks.next().unwrap();
         assert!(block.contains(expected), "{block}");
         run_blocks(&bed.hosts, block);
     };
     deploy_service(&bed, &["manager", "manager"]);
-    run_next("cluster join");
+    run_next_block("cluster join");
     wait_for_voters(d, &["host-a", "host-b", "host-d"]);
     c.retry("heddle cluster status | grep 'not in a cluster'");
-    run_next("cluster rotate-ca");
-    run_next("cluster backup");
+    run_next_block("cluster rotate-ca");
+    run_next_block("cluster backup");
 
     [a, b].iter().for_each(|host| host.signal("heddle", "KILL"));
-    run_next("cluster recover");
+    run_next_block("cluster recover");
     b.start_heddle();
-    run_next("cluster promote");
+    run_next_block("cluster promote");
     wait_for_voters(b, &["host-b", "host-d"]);
     let new_subnet = create_network(b, "later");
     b.retry("grep later /var/lib/heddle/cluster.json");
 
     d.signal("heddle", "KILL");
-    fs::copy(bed.disk(0).join(BACKUP), bed.disk(2).join(BACKUP)).unwrap();
-    run_next("cluster recover --from");
+    fs::copy(bed.disk(0).join(BACKUP_PATH), bed.disk(2).join(BACKUP_PATH)).unwrap();
+    run_next_block("cluster recover --from");
     wait_for_voters(b, &["host-c"]);
     assert_eq!([subnet(c, "web"), subnet(c, "later")], ["10.0.9.0/24", &new_subnet]);
     assert!(status(c).members.iter().all(|member| member.name != "host-a"));

@@ -27,7 +27,7 @@ fn start(plan: Plan) -> (Host, Repeater<()>) {
     let host = Host::start_with(plan, &format!("nameserver {address}\n"));
     let system_server =
         start_server(host.bed.netns("resolver").bind_udp((address, 53)), Ok(SYSTEM_ANSWER));
-    wait_for(&host.bed, Some(SYSTEM_ANSWER));
+    wait_for_answer(&host.bed, Some(SYSTEM_ANSWER));
     (host, system_server)
 }
 
@@ -45,7 +45,7 @@ fn lookup(bed: &Testbed, client: &str, server: SocketAddr, name: &str) -> Option
 }
 
 #[track_caller]
-fn wait_for(bed: &Testbed, expected: Option<Ipv4Addr>) {
+fn wait_for_answer(bed: &Testbed, expected: Option<Ipv4Addr>) {
     let text = expected.map(|address| address.to_string());
     let is_expected = || resolve_udp(bed.netns("a"), gateway(1), NAME).is_ok_and(|ip| ip == text);
     wait_until(&format!("the gateway answers {expected:?}"), is_expected);
@@ -59,16 +59,16 @@ fn a_host_server_at_the_gateway_address_is_used_as_upstream() {
     for family in Family::BOTH {
         let address = SocketAddr::new(bed.plan().gateway(1, family), 53).to_string();
         let server = start_server(host.bind(&address), Ok(HOST_ANSWER));
-        wait_for(bed, Some(HOST_ANSWER));
+        wait_for_answer(bed, Some(HOST_ANSWER));
         assert_eq!(lookup(bed, "a", gateway(1), "b."), Some(Ipv4Addr::new(10, 200, 1, 3)));
-        assert_eq!(lookup(bed, "a", LOOPBACK, NAME), Some(SYSTEM_ANSWER));
+        assert_eq!(lookup(bed, "a", EMBEDDED_DNS, NAME), Some(SYSTEM_ANSWER));
         assert_eq!(lookup(bed, "c", gateway(2), NAME), Some(SYSTEM_ANSWER));
         drop(server);
-        wait_for(bed, Some(SYSTEM_ANSWER));
+        wait_for_answer(bed, Some(SYSTEM_ANSWER));
     }
     let _refusing_server =
         start_server(host.bind(&gateway(1).to_string()), Err(ResponseCode::Refused));
-    wait_for(bed, None);
+    wait_for_answer(bed, None);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn a_wildcard_host_server_is_preferred_unless_the_network_has_upstreams() {
     let _upstream = start_server(host.bind("127.0.0.1:5353"), Ok(NETWORK_ANSWER));
     for address in ["0.0.0.0:53", "[::]:53"] {
         let server = start_server(host.bind(address), Ok(HOST_ANSWER));
-        wait_for(bed, Some(HOST_ANSWER));
+        wait_for_answer(bed, Some(HOST_ANSWER));
         assert_eq!(lookup(bed, "c", gateway(2), NAME), Some(NETWORK_ANSWER));
         assert_eq!(lookup(bed, "d", gateway(3), NAME), None);
         drop(server);
@@ -101,8 +101,8 @@ fn a_published_port_53_is_not_used_as_upstream() {
     bed.create("services", &service).unwrap();
     // Acts as a barrier: once heddle has discovered this server, it has also seen the published port's socket.
     let _server = start_server(host.bind(&gateway(1).to_string()), Ok(HOST_ANSWER));
-    wait_for(bed, Some(HOST_ANSWER));
-    let from_host = resolve_udp(bed.host().netns(), gateway(2), NAME).unwrap();
-    assert_eq!(from_host, Some(NETWORK_ANSWER.to_string()));
+    wait_for_answer(bed, Some(HOST_ANSWER));
+    let host_answer = resolve_udp(bed.host().netns(), gateway(2), NAME).unwrap();
+    assert_eq!(host_answer, Some(NETWORK_ANSWER.to_string()));
     assert_eq!(lookup(bed, "c", gateway(2), NAME), Some(SYSTEM_ANSWER));
 }

@@ -11,7 +11,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use protocols::dns::framed;
 use tests::prelude::*;
 
-const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
+const EMBEDDED_DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 /// Longer than heddle's timeout for upstreams.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,7 +43,7 @@ fn response(query: &[u8], result: DnsResult) -> Vec<u8> {
 }
 
 /// The first address in a response.
-fn address_in(response: &[u8]) -> Option<String> {
+fn first_address(response: &[u8]) -> Option<String> {
     Message::from_vec(response).unwrap().answers.first().map(|record| record.data.to_string())
 }
 
@@ -53,7 +53,7 @@ fn resolve_udp(netns: &Netns, server: SocketAddr, name: &str) -> io::Result<Opti
     socket.send(&query(name))?;
     let mut bytes = [0; 512];
     let length = socket.recv(&mut bytes)?;
-    Ok(address_in(&bytes[..length]))
+    Ok(first_address(&bytes[..length]))
 }
 
 fn connect(netns: &Netns, server: SocketAddr) -> TcpStream {
@@ -62,7 +62,7 @@ fn connect(netns: &Netns, server: SocketAddr) -> TcpStream {
 
 fn resolve_tcp(stream: &mut TcpStream, name: &str) -> io::Result<Option<String>> {
     stream.write_all(&framed(&query(name)))?;
-    Ok(address_in(&read_framed(stream)?))
+    Ok(first_address(&read_framed(stream)?))
 }
 
 /// Reads one length-prefixed DNS message from a TCP stream (RFC 1035, 4.2.2).

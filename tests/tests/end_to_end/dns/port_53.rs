@@ -52,8 +52,8 @@ impl Server {
 fn assert_resolves(bed: &Testbed) {
     wait_until_served(bed, 2);
     let expected = Some(bed.address("b", Family::V4).to_string());
-    assert_eq!(resolve_udp(bed.netns("a"), LOOPBACK, "b.").unwrap(), expected);
-    assert_eq!(resolve_tcp(&mut connect(bed.netns("a"), LOOPBACK), "b.").unwrap(), expected);
+    assert_eq!(resolve_udp(bed.netns("a"), EMBEDDED_DNS, "b.").unwrap(), expected);
+    assert_eq!(resolve_tcp(&mut connect(bed.netns("a"), EMBEDDED_DNS), "b.").unwrap(), expected);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_container_can_bind_port_53_on_all_addresses() {
     let bed = Testbed::start(Plan::pair(""));
     wait_until_served(&bed, 2);
     // heddle closes this connection first, which must not leave the port in use.
-    let mut stream = connect(bed.netns("a"), LOOPBACK);
+    let mut stream = connect(bed.netns("a"), EMBEDDED_DNS);
     stream.write_all(&[0, 1, 0]).unwrap();
     assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     for (address, reuse) in
@@ -103,7 +103,7 @@ fn the_dns_socket_redirect_is_removed_with_the_endpoint() {
     let socket = bed.netns("a").bind_udp("0.0.0.0:0");
     bed.reload(Plan::new().network("web", "").port("b", ""));
     wait_until_served(&bed, 1);
-    socket.send_to(&query("b."), LOOPBACK).unwrap();
+    socket.send_to(&query("b."), EMBEDDED_DNS).unwrap();
     server.0.recv(&mut [0; 512]).unwrap();
 }
 

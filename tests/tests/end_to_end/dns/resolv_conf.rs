@@ -2,7 +2,7 @@
 
 use super::*;
 
-const NAME: &str = "git.corp.test.";
+const QUERY_NAME: &str = "git.corp.test.";
 const PRIVATE_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 const PUBLIC_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
 
@@ -39,9 +39,9 @@ impl Host {
     /// Starts a name server on the host. Returns its count of queries.
     fn serve(&self, address: &str, delay: Duration, result: DnsResult) -> Arc<AtomicUsize> {
         let (socket, queries) = (self.bind(address), Arc::<AtomicUsize>::default());
-        let count = Arc::clone(&queries);
+        let query_count = Arc::clone(&queries);
         serve_udp(socket, move |query, _| {
-            count.fetch_add(1, Ordering::Relaxed);
+            query_count.fetch_add(1, Ordering::Relaxed);
             thread::sleep(delay);
             Some(response(query, result))
         });
@@ -52,22 +52,22 @@ impl Host {
         self.bed.host().wait_for_udp_socket(address)
     }
 
-    fn container_result(&self) -> Option<String> {
-        resolve_udp(self.bed.netns("a"), LOOPBACK, NAME).unwrap()
+    fn container_answer(&self) -> Option<String> {
+        resolve_udp(self.bed.netns("a"), EMBEDDED_DNS, QUERY_NAME).unwrap()
     }
 
-    fn glibc_result(&self) -> Option<String> {
+    fn glibc_answer(&self) -> Option<String> {
         let mut getent = Command::new("unshare");
         getent.args(["--mount", "sh", "-c", MOUNT_SCRIPT]).arg(&self.file);
-        let output = self.run(getent.args(["getent", "-s", "dns", "hosts", NAME]));
+        let output = self.run(getent.args(["getent", "-s", "dns", "hosts", QUERY_NAME]));
         output.split_whitespace().next().map(str::to_owned)
     }
 
     #[track_caller]
     fn assert_same_answer_as_glibc(&self, expected: Option<Ipv4Addr>) {
         let expected = expected.map(|address| address.to_string());
-        assert_eq!(self.glibc_result(), expected, "glibc");
-        assert_eq!(self.container_result(), expected, "heddle");
+        assert_eq!(self.glibc_answer(), expected, "glibc");
+        assert_eq!(self.container_answer(), expected, "heddle");
     }
 }
 
@@ -122,7 +122,7 @@ fn a_link_local_server_is_used_once_its_interface_exists() {
                   && ip link set lan1 up && ip address add fe80::53/64 dev lan0 nodad";
     host.run(Command::new("sh").args(["-c", script]));
     host.serve("[fe80::53%67]:53", Duration::ZERO, Ok(PRIVATE_IP));
-    eventually("the zone is found", || host.container_result());
+    eventually("the zone is found", || host.container_answer());
     host.assert_same_answer_as_glibc(Some(PRIVATE_IP));
 }
 
@@ -136,7 +136,7 @@ fn unusable_lines_are_logged_once_and_the_default_applies() {
 
     fs::write(&host.file, format!("{bad_lines}nameserver 127.0.0.2\n")).unwrap();
     eventually("the file is read again", || {
-        host.container_result().filter(|address| *address == PUBLIC_IP.to_string())
+        host.container_answer().filter(|address| *address == PUBLIC_IP.to_string())
     });
     let log = host.bed.switch().log_tail();
     assert_eq!(log.matches("ignoring a name server").count(), 3, "{log}");

@@ -4,12 +4,12 @@ use tests::prelude::*;
 
 use super::hosts::Client::{Container, Host, Outside};
 use super::hosts::{
-    Addresses, CONTAINERS, DriverComparison, Flow, GATEWAY, HOST, OUTSIDE, PORTS, PUBLISHED,
-    SUBNET, flows,
+    Addresses, CONTAINER_IPS, DriverComparison, Flow, GATEWAY, HOST_IPS, OUTSIDE_IPS, PORTS,
+    PUBLISHED, SUBNET, flows,
 };
 
 /// A placeholder in firewall rules for the network's device, whose name differs between hosts.
-const DEVICE: &str = "DEVICE";
+const DEVICE_MARKER: &str = "DEVICE";
 const PRIVATE_RANGES: Addresses = ["172.16.0.0/12", "fc00::/7"];
 
 test_cases! {
@@ -22,22 +22,22 @@ test_cases! {
 fn compare_rule_sets(options: &str) {
     let (seed, count) = (env_number("HEDDLE_SEED", 67), 24 * env_number("HEDDLE_MUTATIONS", 1_u64));
     let mut comparison = DriverComparison::start();
-    comparison.connect(options);
+    comparison.create_networks(options);
     comparison.hosts.iter().for_each(super::hosts::Host::serve_at_gateway);
     let devices: Vec<_> = comparison.hosts.iter().map(super::hosts::Host::device).collect();
-    let flows = traffic();
-    comparison.wait_for(&flows);
+    let flows = all_flows();
+    comparison.wait_for_flows(&flows);
     assert!(comparison.offloaded_flow_count(1) > 0 && comparison.offloaded_flow_count(2) == 0);
 
     let (mut random, mut blocked_count) = (Random::new(seed), 0);
     for round in 0..count {
         let rules: Vec<_> = (0..=random.below(6)).map(|_| Rule::generate(&mut random)).collect();
         let script = match round % 2 {
-            0 => iptables(&rules),
-            _ => nftables(&rules, random.choose(&[-10, 0, 10])),
+            0 => iptables_script(&rules),
+            _ => nftables_script(&rules, random.choose(&[-10, 0, 10])),
         };
         for (host, device) in comparison.hosts.iter().zip(&devices) {
-            host.sh(&format!("{FLUSH}\n{}", script.replace(DEVICE, device)));
+            host.sh(&format!("{FLUSH_SCRIPT}\n{}", script.replace(DEVICE_MARKER, device)));
         }
         let outcomes =
             comparison.compare(&flows, &format!("seed {seed}, round {round}:\n{script}"));
@@ -49,20 +49,20 @@ fn compare_rule_sets(options: &str) {
 }
 
 /// All flows between the containers and the outside or the host.
-fn traffic() -> Vec<Flow> {
+fn all_flows() -> Vec<Flow> {
     let flows_of_container = |number: usize| {
         let port = PORTS[number];
         [
-            flows(Outside, HOST, PUBLISHED[number]),
-            flows(Host, CONTAINERS[number], port),
-            flows(Container(number), OUTSIDE, port),
-            flows(Container(number), [GATEWAY, HOST][number], port),
+            flows(Outside, HOST_IPS, PUBLISHED[number]),
+            flows(Host, CONTAINER_IPS[number], port),
+            flows(Container(number), OUTSIDE_IPS, port),
+            flows(Container(number), [GATEWAY, HOST_IPS][number], port),
         ]
     };
     [0, 1].map(flows_of_container).concat().concat()
 }
 
-const FLUSH: &str = "nft 'add table inet site; delete table inet site'
+const FLUSH_SCRIPT: &str = "nft 'add table inet site; delete table inet site'
 for program in iptables ip6tables; do
     for chain in DOCKER-USER INPUT OUTPUT; do $program -w -F $chain; done
 done";
@@ -106,11 +106,11 @@ impl Rule {
             let is_repeated = |(_, existing): &(bool, Condition)| {
                 std::mem::discriminant(existing) == std::mem::discriminant(&condition)
             };
-            let is_unknown = matches!(
+            let is_inapplicable = matches!(
                 (hook, condition),
                 (Hook::Input, Condition::Output(_)) | (Hook::Output, Condition::Input(_))
             );
-            if !is_unknown && !conditions.iter().any(is_repeated) {
+            if !is_inapplicable && !conditions.iter().any(is_repeated) {
                 conditions.push((random.below(5) == 0, condition));
             }
         }
@@ -122,11 +122,11 @@ impl Rule {
 
 impl Condition {
     fn generate(random: &mut Random) -> Self {
-        let [first, second] = CONTAINERS;
+        let [first, second] = CONTAINER_IPS;
         let address =
-            random.choose(&[first, second, SUBNET, PRIVATE_RANGES, GATEWAY, HOST, OUTSIDE]);
+            random.choose(&[first, second, SUBNET, PRIVATE_RANGES, GATEWAY, HOST_IPS, OUTSIDE_IPS]);
         let port = random.choose(&[PORTS, PUBLISHED].concat());
-        let device = random.choose(&[DEVICE, DEVICE, "br-+", "wan"]);
+        let device = random.choose(&[DEVICE_MARKER, DEVICE_MARKER, "br-+", "wan"]);
         let state = random.choose(&["new", "established", "related,established", "invalid"]);
         random.choose(&[
             Self::Source(address),
@@ -142,7 +142,7 @@ impl Condition {
         ])
     }
 
-    fn iptables(self, is_negated: bool, version: usize) -> String {
+    fn iptables_match(self, is_negated: bool, version: usize) -> String {
         let negation = if is_negated { "!" } else { "" };
         match self {
             Self::Source(address) => format!("{negation} -s {}", address[version]),
@@ -160,7 +160,7 @@ impl Condition {
         }
     }
 
-    fn nftables(self, is_negated: bool, version: usize) -> String {
+    fn nftables_match(self, is_negated: bool, version: usize) -> String {
         let (negation, ip) = (if is_negated { "!=" } else { "" }, ["ip", "ip6"][version]);
         let mask_test = if is_negated { "==" } else { "!=" };
         match self {
@@ -181,14 +181,14 @@ impl Condition {
 }
 
 /// A script that appends the rules to the chains that Docker leaves to the administrator.
-fn iptables(rules: &[Rule]) -> String {
+fn iptables_script(rules: &[Rule]) -> String {
     let mut script = String::new();
     for (version, program) in ["iptables", "ip6tables"].into_iter().enumerate() {
         for Rule { hook, protocol, conditions, verdict } in rules {
             let chain = ["DOCKER-USER", "INPUT", "OUTPUT"][*hook as usize];
             let conditions = conditions
                 .iter()
-                .map(|(is_negated, condition)| condition.iptables(*is_negated, version));
+                .map(|(is_negated, condition)| condition.iptables_match(*is_negated, version));
             let (conditions, target) =
                 (Vec::from_iter(conditions).join(" "), verdict.to_uppercase());
             script += &format!("{program} -w -A {chain} -p {protocol} {conditions} -j {target}\n");
@@ -198,7 +198,7 @@ fn iptables(rules: &[Rule]) -> String {
 }
 
 /// A script that loads the rules into a table of their own.
-fn nftables(rules: &[Rule], priority: i32) -> String {
+fn nftables_script(rules: &[Rule], priority: i32) -> String {
     const HOOKS: [&str; 3] = ["forward", "input", "output"];
     let mut script = "nft -f - <<'END'\nadd table inet site\n".to_owned();
     for hook in HOOKS {
@@ -209,7 +209,7 @@ fn nftables(rules: &[Rule], priority: i32) -> String {
         for Rule { hook, protocol, conditions, verdict } in rules {
             let conditions = conditions
                 .iter()
-                .map(|(is_negated, condition)| condition.nftables(*is_negated, version));
+                .map(|(is_negated, condition)| condition.nftables_match(*is_negated, version));
             let (chain, conditions) = (HOOKS[*hook as usize], Vec::from_iter(conditions).join(" "));
             let protocols = format!("meta nfproto {family} meta l4proto {protocol}");
             script += &format!("add rule inet site {chain} {protocols} {conditions} {verdict}\n");

@@ -6,12 +6,12 @@ use tests::prelude::*;
 /// An IPv4 and an IPv6 address.
 pub(super) type Addresses = [&'static str; 2];
 
-pub(super) const HOST: Addresses = ["198.51.100.1", "2001:db8:67::1"];
+pub(super) const HOST_IPS: Addresses = ["198.51.100.1", "2001:db8:67::1"];
 pub(super) const SECOND_HOST_ADDRESSES: Addresses = ["198.51.100.11", "2001:db8:67::11"];
-pub(super) const OUTSIDE: Addresses = ["198.51.100.2", "2001:db8:67::2"];
+pub(super) const OUTSIDE_IPS: Addresses = ["198.51.100.2", "2001:db8:67::2"];
 pub(super) const SUBNET: Addresses = ["172.19.0.0/24", "fd00:19::/64"];
 pub(super) const GATEWAY: Addresses = ["172.19.0.1", "fd00:19::1"];
-pub(super) const CONTAINERS: [Addresses; 2] =
+pub(super) const CONTAINER_IPS: [Addresses; 2] =
     [["172.19.0.4", "fd00:19::4"], ["172.19.0.5", "fd00:19::5"]];
 /// Every server listens at these ports.
 pub(super) const PORTS: [u16; 2] = [80, 443];
@@ -23,7 +23,7 @@ const NETWORK: &str = "own";
 /// How long a first attempt waits for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 /// Round trips per connection: enough for the later ones to be offloaded.
-const EXCHANGES: usize = 4;
+const ROUND_TRIPS: usize = 4;
 
 pub(super) struct DriverComparison {
     pub(super) hosts: Vec<Host>,
@@ -76,8 +76,8 @@ impl DriverComparison {
     }
 
     /// Creates the network and its containers on each host, in place of the earlier ones.
-    pub(super) fn connect(&mut self, options: &str) {
-        concurrently(&mut self.hosts, |host| host.connect(options));
+    pub(super) fn create_networks(&mut self, options: &str) {
+        concurrently(&mut self.hosts, |host| host.create_network(options));
     }
 
     /// The outcomes of flows, which have to be the same on all hosts. A flow that is slow on a busy machine looks blocked,
@@ -102,7 +102,7 @@ impl DriverComparison {
 
     /// Waits until flows pass on all hosts.
     #[track_caller]
-    pub(super) fn wait_for(&self, flows: &[Flow]) {
+    pub(super) fn wait_for_flows(&self, flows: &[Flow]) {
         for (host, name) in self.hosts.iter().zip(DRIVER_NAMES) {
             for (flow, outcome) in flows.iter().zip(concurrently(flows, |flow| host.retry(flow))) {
                 assert!(outcome.is_some(), "{name}: {flow:?}");
@@ -126,8 +126,8 @@ impl Host {
         );
         netns.sh(&format!("ip link set lo up; ip link add wan type veth peer wan netns {peer}"));
         for (netns, addresses, router) in [
-            (&netns, &[HOST, SECOND_HOST_ADDRESSES][..], OUTSIDE),
-            (outside.netns(), &[OUTSIDE], HOST),
+            (&netns, &[HOST_IPS, SECOND_HOST_ADDRESSES][..], OUTSIDE_IPS),
+            (outside.netns(), &[OUTSIDE_IPS], HOST_IPS),
         ] {
             netns.sh("echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
             for [ipv4, ipv6] in addresses {
@@ -142,14 +142,14 @@ impl Host {
                 netns.sh(&format!("ip route replace default via {router}"));
             }
         }
-        serve(outside.netns(), OUTSIDE);
-        serve(&netns, HOST);
+        serve(outside.netns(), OUTSIDE_IPS);
+        serve(&netns, HOST_IPS);
         let engine = Engine::start(bed, number);
         let driver = if number == 0 { "bridge".to_owned() } else { engine.driver() };
         Self { engine, driver, netns, outside, containers: Vec::new() }
     }
 
-    fn connect(&mut self, options: &str) {
+    fn create_network(&mut self, options: &str) {
         let run = |command: &str| self.engine.run(command);
         if !std::mem::take(&mut self.containers).is_empty() {
             run("rm --force container-0 container-1");
@@ -159,7 +159,7 @@ impl Host {
         run(&format!(
             "network create --driver {driver} --ipv6 --subnet {ipv4} --subnet {ipv6} {options} {NETWORK}"
         ));
-        for (number, addresses @ [ipv4, ipv6]) in CONTAINERS.into_iter().enumerate() {
+        for (number, addresses @ [ipv4, ipv6]) in CONTAINER_IPS.into_iter().enumerate() {
             let ports = format!("{}:{}", PUBLISHED[number], PORTS[number]);
             let name = format!("container-{number}");
             run(&format!(
@@ -210,7 +210,7 @@ impl Flow {
         let mut reply = [0; REPLY_LEN];
         if self.is_tcp {
             let mut stream = netns.connect_tcp(self.server, timeout)?;
-            for _ in 0..EXCHANGES {
+            for _ in 0..ROUND_TRIPS {
                 stream.write_all(b"?")?;
                 stream.read_exact(&mut reply)?;
             }
@@ -218,7 +218,7 @@ impl Flow {
             let socket = netns
                 .udp_receiver((if self.server.is_ipv4() { "0.0.0.0" } else { "::" }, 0), timeout);
             socket.connect(self.server)?;
-            for _ in 0..EXCHANGES {
+            for _ in 0..ROUND_TRIPS {
                 socket.send(b"?")?;
                 socket.recv(&mut reply)?;
             }

@@ -2,30 +2,31 @@
 
 use super::hosts::Client::{Container, Host, Outside};
 use super::hosts::{
-    CONTAINERS, DriverComparison, HOST, OUTSIDE, PORTS, PUBLISHED, SECOND_HOST_ADDRESSES, flows,
+    CONTAINER_IPS, DriverComparison, HOST_IPS, OUTSIDE_IPS, PORTS, PUBLISHED,
+    SECOND_HOST_ADDRESSES, flows,
 };
 
 #[test]
 fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
-    let ([ipv4, ipv6], [inside, _]) = (SECOND_HOST_ADDRESSES, CONTAINERS);
-    let mut hosts = DriverComparison::start();
-    let egress = flows(Container(0), OUTSIDE, PORTS[0]);
+    let ([ipv4, ipv6], [inside, _]) = (SECOND_HOST_ADDRESSES, CONTAINER_IPS);
+    let mut comparison = DriverComparison::start();
+    let egress = flows(Container(0), OUTSIDE_IPS, PORTS[0]);
     let inbound = [
-        flows(Outside, HOST, PUBLISHED[0]),
+        flows(Outside, HOST_IPS, PUBLISHED[0]),
         flows(Outside, inside, PORTS[0]),
         flows(Outside, inside, PORTS[1]),
         flows(Host, inside, PORTS[1]),
         flows(Container(1), inside, PORTS[1]),
     ];
     for (options, source) in [
-        ("bridge.enable_icc=false", HOST),
+        ("bridge.enable_icc=false", HOST_IPS),
         (
             "bridge.gateway_mode_ipv4=routed bridge.gateway_mode_ipv6=nat-unprotected",
-            [inside[0], HOST[1]],
+            [inside[0], HOST_IPS[1]],
         ),
         (
             "bridge.gateway_mode_ipv4=nat-unprotected bridge.gateway_mode_ipv6=routed",
-            [HOST[0], inside[1]],
+            [HOST_IPS[0], inside[1]],
         ),
         // Uses the gateway mode `nat-unprotected`, because with `nat` Docker 28 drops replies to an unmasqueraded container address.
         (
@@ -37,10 +38,10 @@ fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
     ] {
         let words = options.split(' ').map(|option| format!("--opt com.docker.network.{option} "));
         println!("{options}");
-        hosts.connect(&words.collect::<String>());
-        hosts.wait_for(&egress);
+        comparison.create_networks(&words.collect::<String>());
+        comparison.wait_for_flows(&egress);
         let [ipv4, ipv6] = source.map(|address| address.parse().ok());
-        assert_eq!(hosts.compare(&egress, options), [ipv4, ipv4, ipv6, ipv6], "{options}");
-        hosts.compare(&inbound.concat(), options);
+        assert_eq!(comparison.compare(&egress, options), [ipv4, ipv4, ipv6, ipv6], "{options}");
+        comparison.compare(&inbound.concat(), options);
     }
 }

@@ -5,7 +5,7 @@ use netdev::netlink::conntrack::Conntrack;
 use super::*;
 
 /// Connects the containers of [`super::setup::plan`].
-pub(super) fn connect(setup: &HostSetup) {
+pub(super) fn set_up_bridges(setup: &HostSetup) {
     setup.set_forwarding("host", true);
     // Where `br_netfilter` is loaded, bridged frames would also pass the IP hooks.
     setup.run(
@@ -17,26 +17,26 @@ pub(super) fn connect(setup: &HostSetup) {
     setup.nft(include_str!("bridges.nft"));
     for (network, containers) in [(1, &["a", "b"][..]), (2, &["c"]), (3, &["d"])] {
         let bridge = format!("net{network}");
-        add(setup, &bridge, network, containers);
+        create_bridge(setup, &bridge, network, containers);
         setup.run("host", &format!("echo 1 >/proc/sys/net/ipv4/conf/{bridge}/route_localnet"));
     }
 }
 
 /// Creates a bridge with the gateway's addresses, and connects containers to it.
-pub(super) fn add(setup: &HostSetup, bridge: &str, network: u8, containers: &[&str]) {
+pub(super) fn create_bridge(setup: &HostSetup, bridge: &str, network: u8, containers: &[&str]) {
     setup.run("host", &format!("ip link add {bridge} type bridge mcast_snooping 0"));
-    setup.assign("host", bridge, gateway(network));
+    setup.add_addresses("host", bridge, gateway(network));
     for (container, member) in containers.iter().zip(2..) {
         let port = format!("to-{container}");
         setup.add_veth(&port, container, DEVICE);
         setup.run("host", &format!("ip link set {port} master {bridge} up"));
-        setup.assign(container, DEVICE, address(network, member));
+        setup.add_addresses(container, DEVICE, address(network, member));
         setup.add_default_routes(container, gateway(network));
     }
 }
 
 /// Adds DNAT rules, and deletes the conntrack entries of clients that have sent to these ports before.
-pub(super) fn publish(setup: &HostSetup, published_ports: &PublishedPorts) {
+pub(super) fn add_dnat(setup: &HostSetup, published_ports: &PublishedPorts) {
     let PublishedPorts { backend, address, ports, target } = published_ports;
     let mut rules = String::new();
     for (family, ip, version) in [(Family::V4, "ip", "ipv4"), (Family::V6, "ip6", "ipv6")] {

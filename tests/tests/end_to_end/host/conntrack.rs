@@ -23,8 +23,7 @@ kind = "memory""#;
 fn plan(b_settings: &str, backends: &[&str], extra_config: &str) -> Plan {
     let backends: Vec<_> = backends.iter().map(|name| json!({ "endpoint": name })).collect();
     let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
-    let service =
-        service_table("echo", json!({ "vip": VIP, "ports": ports, "backends": backends }));
+    let service = service_toml("echo", json!({ "vip": VIP, "ports": ports, "backends": backends }));
     let plan = Plan::new().network("web", "").port("a", "").port("b", b_settings).port("c", "");
     plan.tables(&(service + extra_config)).with_all_ports_as(Kind::VethPacket)
 }
@@ -45,8 +44,8 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
 fn conntrack_table_is_pinned_if_a_tmpfs_mount_would_vanish_with_the_process() {
     assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());
     let _setup = restart_with_idle_connections();
-    let entries = |path| fs::read_dir(path).unwrap().count();
-    assert_eq!([entries(TABLES), entries(PINNED_TABLES)], [0, 1]);
+    let entry_count = |path| fs::read_dir(path).unwrap().count();
+    assert_eq!([entry_count(TABLES), entry_count(PINNED_TABLES)], [0, 1]);
 }
 
 fn restart_with_idle_connections() -> HostSetup {
@@ -89,7 +88,7 @@ fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
     let mut setup = HostSetup::start(plan(ACL, &["c"], ""));
     let bind = |name, port| setup.netns(name).bind_udp(("0.0.0.0", port));
     let [client, server, unrelated] = [bind("b", 5000), bind("a", 5001), bind("a", 5002)];
-    let arrives = |from: &UdpSocket, timeout| {
+    let is_delivered = |from: &UdpSocket, timeout| {
         from.send_to(b"x", (address(1, 3)[0], 5000)).unwrap();
         client.set_read_timeout(Some(timeout)).unwrap();
         client.recv(&mut [0]).is_ok()
@@ -99,12 +98,12 @@ fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
     server.recv(&mut [0]).unwrap();
     setup.bed.stop(Exit::Killed);
     setup.bed.launch_with(plan(ACL, &["c"], ID_SHIFTING_CONFIG));
-    assert!(arrives(&server, TIMEOUT));
-    assert!(!arrives(&unrelated, Duration::from_millis(100)));
+    assert!(is_delivered(&server, TIMEOUT));
+    assert!(!is_delivered(&unrelated, Duration::from_millis(100)));
     setup.bed.run("stop --detach");
     setup.bed.restart(Exit::Killed);
     setup.bed.wait_until_running();
-    assert!(!arrives(&server, Duration::from_millis(100)));
+    assert!(!is_delivered(&server, Duration::from_millis(100)));
 }
 
 /// Another program's masquerade, such as kube-proxy's, can choose any source port.

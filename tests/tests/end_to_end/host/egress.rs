@@ -15,7 +15,7 @@ fn egress_keeps_source_ports_and_carries_other_protocols_and_related_flows() {
             egress.by(Udp).source_port(5060).reaches("outside", AddressAndPort(HOST)),
             probe("a", OUTSIDE, 0).by(Raw).reaches("outside", Address(HOST)),
             // Without conntrack's TFTP helper, the reply belongs to no connection.
-            tftp.source_port(6901).is_blocked(),
+            tftp.source_port(6901).expect_blocked(),
         ]);
         setup.nft(TFTP_HELPER);
         setup.check(&[tftp.reaches("outside", Address(HOST))]);
@@ -56,7 +56,7 @@ fn without_masquerading_egress_keeps_its_source_and_ingress_is_blocked() {
     let mut setup = HostSetup::start(Plan::pair("masquerade = false"));
     setup.check(&[
         probe("a", OUTSIDE, PORT).reaches("outside", Address(address(1, 2))),
-        probe("outside", address(1, 2), PORT).is_blocked(),
+        probe("outside", address(1, 2), PORT).expect_blocked(),
     ]);
 }
 
@@ -67,7 +67,7 @@ fn check_published_source_ports(setup: &mut HostSetup) {
     for port in ports {
         setup.publish("a", None, port);
     }
-    let inbound = ports.map(published);
+    let inbound = ports.map(published_probe);
     setup.check(&inbound);
     setup.check(&ports.map(|port| egress("b").source_port(port)));
     setup.check(&inbound);

@@ -10,14 +10,14 @@ use super::*;
 fn the_host_does_not_become_a_router_and_detaching_restores_it() {
     let mut setup = prepare_router(Plan::pair(""));
     setup.run("host", &format!("echo 1 >{ACCEPT_RA}"));
-    let before = configuration(&setup);
+    let old_config = host_settings(&setup);
     setup.launch();
     setup.publish("a", None, 8080);
-    let [inward, outward] = transit_probes().map(Probe::is_blocked);
-    let direct = probe("outside", address(1, 2), PORT).is_blocked();
-    let probes = [egress("a"), published(8080), inward, outward, direct];
+    let [inward, outward] = transit_probes().map(Probe::expect_blocked);
+    let direct_probe = probe("outside", address(1, 2), PORT).expect_blocked();
+    let probes = [egress("a"), published_probe(8080), inward, outward, direct_probe];
     setup.check(&probes);
-    assert_eq!(setup.forwarding(), [true, true]);
+    assert_eq!(setup.forwarding_flags(), [true, true]);
     assert_eq!(setup.run("host", &format!("cat {ACCEPT_RA}")), "2\n");
 
     setup.nft("flush ruleset");
@@ -31,7 +31,7 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
     setup.launch();
     setup.check(&probes);
     detach(&mut setup);
-    assert_eq!(configuration(&setup), before);
+    assert_eq!(host_settings(&setup), old_config);
 }
 
 #[test]
@@ -40,16 +40,16 @@ fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
     setup.launch();
     setup.check(&[egress("a")]);
     setup.add_namespace("guest");
-    bridges::add(&setup, "foreign", 9, &["guest"]);
+    bridges::create_bridge(&setup, "foreign", 9, &["guest"]);
     setup.nft(FOREIGN_NAT);
-    let [inward, outward] = transit_probes().map(Probe::is_blocked);
-    let guest = egress("guest");
-    setup.check(&[egress("a"), guest, inward, outward]);
+    let [inward, outward] = transit_probes().map(Probe::expect_blocked);
+    let guest_probe = egress("guest");
+    setup.check(&[egress("a"), guest_probe, inward, outward]);
 
     detach(&mut setup);
-    assert_eq!(setup.forwarding(), [true, true]);
+    assert_eq!(setup.forwarding_flags(), [true, true]);
     assert_eq!(has_tables(&setup, [GUARD_TABLE, "foreign", TABLE]), [true, true, false]);
-    setup.check(&[guest, inward, outward]);
+    setup.check(&[guest_probe, inward, outward]);
 }
 
 #[test]
@@ -59,8 +59,8 @@ fn packets_that_skip_nat_pass_within_a_foreign_bridge_but_not_between_two() {
     setup.check(&[egress("a")]);
     let guests = ["sender", "neighbor", "stranger"];
     guests.iter().for_each(|guest| setup.add_namespace(guest));
-    bridges::add(&setup, "first", 8, &guests[..2]);
-    bridges::add(&setup, "second", 9, &guests[2..]);
+    bridges::create_bridge(&setup, "first", 8, &guests[..2]);
+    bridges::create_bridge(&setup, "second", 9, &guests[2..]);
     let [sender, neighbor, stranger] = guests.map(|guest| {
         let open = || socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::ICMP));
         UdpSocket::from(setup.netns(guest).run(open).unwrap().unwrap())
@@ -73,10 +73,10 @@ fn packets_that_skip_nat_pass_within_a_foreign_bridge_but_not_between_two() {
         receiver.recv(&mut [0; 64]).is_ok()
     };
     wait_until("the bridge forwards", || reaches(reply, &neighbor, address(8, 3)));
-    let unmasqueraded = probe("sender", OUTSIDE, PORT).is_blocked();
+    let no_nat_probe = probe("sender", OUTSIDE, PORT).expect_blocked();
     setup.check(&[
         probe("stranger", gateway(9), PORT).reaches("host", Address(address(9, 2))),
-        unmasqueraded,
+        no_nat_probe,
     ]);
     assert!(!reaches(reply, &stranger, address(9, 2)));
     // With `br_netfilter`, the bridged echo request creates a conntrack entry, which the routed request then matches.
@@ -93,7 +93,7 @@ fn the_forward_other_setting_lets_the_host_route_unrelated_traffic() {
     setup.launch();
     check_router(&mut setup);
     detach(&mut setup);
-    assert_eq!(setup.forwarding(), [false, false]);
+    assert_eq!(setup.forwarding_flags(), [false, false]);
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_host_that_already_routes_keeps_routing() {
     setup.launch();
     check_router(&mut setup);
     detach(&mut setup);
-    assert_eq!(setup.forwarding(), [true, true]);
+    assert_eq!(setup.forwarding_flags(), [true, true]);
     setup.check(&transit_probes());
 }
 
@@ -112,12 +112,12 @@ fn ipv6_forwarding_is_enabled_only_for_a_network_with_ipv6() {
     let mut setup = HostSetup::start(Plan::new());
     setup.add_network("web", "a", &address(1, 2)[..1]);
     setup.publish("a", None, 8080);
-    setup.check(&[egress("a").over(Family::V4)]);
-    assert_eq!(setup.forwarding(), [true, false]);
+    setup.check(&[egress("a").with_family(Family::V4)]);
+    assert_eq!(setup.forwarding_flags(), [true, false]);
 
     setup.add_network("both", "b", &address(2, 2));
     setup.check(&[egress("b")]);
-    assert_eq!(setup.forwarding(), [true, true]);
+    assert_eq!(setup.forwarding_flags(), [true, true]);
 }
 
 /// Creates a host with links to two external machines, between which it could route. heddle is not started.
@@ -125,12 +125,12 @@ fn prepare_router(plan: Plan) -> HostSetup {
     let mut setup = HostSetup::prepare(plan);
     setup.add_namespace("inner");
     setup.add_veth("lan", "inner", DEVICE);
-    setup.assign("host", "lan", on_link(2, 1));
-    setup.assign("inner", DEVICE, INNER);
+    setup.add_addresses("host", "lan", on_link(2, 1));
+    setup.add_addresses("inner", DEVICE, INNER_IPS);
     setup.add_default_routes("inner", on_link(2, 1));
     setup.check(&[
         probe("host", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-        probe("host", INNER, PORT).reaches("inner", Address(on_link(2, 1))),
+        probe("host", INNER_IPS, PORT).reaches("inner", Address(on_link(2, 1))),
     ]);
     setup
 }
@@ -142,7 +142,7 @@ fn check_router(setup: &mut HostSetup) {
         egress("a"),
         inward,
         outward,
-        probe("outside", address(1, 2), PORT).is_blocked(),
+        probe("outside", address(1, 2), PORT).expect_blocked(),
     ]);
     assert_eq!(has_tables(setup, [TABLE, GUARD_TABLE]), [true, false]);
 }
@@ -150,8 +150,8 @@ fn check_router(setup: &mut HostSetup) {
 /// Traffic between the two neighbours, as a router forwards it.
 fn transit_probes() -> [Probe; 2] {
     [
-        probe("outside", INNER, PORT).reaches("inner", Address(OUTSIDE)),
-        probe("inner", OUTSIDE, PORT).reaches("outside", Address(INNER)),
+        probe("outside", INNER_IPS, PORT).reaches("inner", Address(OUTSIDE)),
+        probe("inner", OUTSIDE, PORT).reaches("outside", Address(INNER_IPS)),
     ]
 }
 
@@ -167,7 +167,7 @@ fn has_tables<const N: usize>(setup: &HostSetup, names: [&str; N]) -> [bool; N] 
 }
 
 /// A snapshot of all host settings that heddle changes. It omits the route flag `linkdown`, which lags behind the carrier.
-fn configuration(setup: &HostSetup) -> Vec<String> {
+fn host_settings(setup: &HostSetup) -> Vec<String> {
     let script = "cd /proc/sys/net
         grep . ipv4/ip_forward ipv4/conf/*/forwarding ipv4/conf/*/route_localnet
         grep . ipv6/conf/*/forwarding ipv6/conf/*/accept_ra
@@ -178,7 +178,7 @@ fn configuration(setup: &HostSetup) -> Vec<String> {
     setup.run("host", script).lines().map(str::to_owned).collect()
 }
 
-const INNER: Addresses = on_link(2, 2);
+const INNER_IPS: Addresses = on_link(2, 2);
 
 const TABLE: &str = "heddle-out";
 const GUARD_TABLE: &str = "heddle-out-guard";

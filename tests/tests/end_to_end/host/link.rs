@@ -13,8 +13,8 @@ fn the_host_reaches_a_floating_ip_after_it_moves_and_routes_through_a_container(
                  busybox arping -U -c 1 -I {DEVICE} {ipv4} || true"
             );
             setup.run(owner, &script);
-            let to_owner = probe("host", floating, PORT).by(Tcp);
-            setup.check(&[to_owner.reaches(owner, Address(gateway(1)))]);
+            let owner_probe = probe("host", floating, PORT).by(Tcp);
+            setup.check(&[owner_probe.reaches(owner, Address(gateway(1)))]);
             setup.run(owner, &format!("ip address del {ipv4}/24 dev {DEVICE}"));
             setup.run(owner, &format!("ip address del {ipv6}/64 dev {DEVICE}"));
         }
@@ -92,5 +92,5 @@ fn the_longest_prefix_wins_beside_the_routes_of_a_vpn() {
     setup.run("host", &script);
     setup.launch();
     setup.publish("a", None, 8080);
-    setup.check(&every_path());
+    setup.check(&path_probes());
 }

@@ -19,7 +19,7 @@ mod setup;
 
 use probe::Source::{Address, AddressAndPort, Host};
 use probe::Transport::{Tcp, Udp};
-use probe::{Probe, egress, probe, published};
-use repair::every_path;
+use probe::{Probe, egress, probe, published_probe};
+use repair::path_probes;
 use setup::*;
 use tests::prelude::*;

@@ -49,17 +49,17 @@ fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
             probe("d", gateway(3), PORT).reaches("host", Address(d)),
             probe("a", b, PORT).reaches("b", Address(a)),
             egress("a"),
-            published(8080),
-            probe("d", OUTSIDE, PORT).is_blocked(),
-            probe("d", gateway(3), 8080).is_blocked(),
-            probe("d", HOST, 8080).is_blocked(),
-            probe("d", a, PORT).is_blocked(),
-            probe("a", d, PORT).is_blocked(),
-            probe("a", c, PORT).is_blocked(),
-            probe("c", b, PORT).is_blocked(),
-            probe("outside", a, PORT).is_blocked(),
-            probe("outside", b, PORT).is_blocked(),
-            probe("outside", d, PORT).is_blocked(),
+            published_probe(8080),
+            probe("d", OUTSIDE, PORT).expect_blocked(),
+            probe("d", gateway(3), 8080).expect_blocked(),
+            probe("d", HOST, 8080).expect_blocked(),
+            probe("d", a, PORT).expect_blocked(),
+            probe("a", d, PORT).expect_blocked(),
+            probe("a", c, PORT).expect_blocked(),
+            probe("c", b, PORT).expect_blocked(),
+            probe("outside", a, PORT).expect_blocked(),
+            probe("outside", b, PORT).expect_blocked(),
+            probe("outside", d, PORT).expect_blocked(),
         ]);
     });
 }
@@ -72,8 +72,8 @@ fn an_internal_network_reaches_the_host_only_at_its_gateway() {
     setup.check(&[
         probe("d", gateway(3), PORT).reaches("host", Address(address(3, 2))),
         probe("a", HOST, PORT).by(Tcp).reaches("host", Address(address(1, 2))),
-        probe("d", HOST, PORT).is_blocked(),
-        probe("d", gateway(1), PORT).is_blocked(),
+        probe("d", HOST, PORT).expect_blocked(),
+        probe("d", gateway(1), PORT).expect_blocked(),
     ]);
 }
 
@@ -86,30 +86,30 @@ fn ipv6_clients_reach_an_ipv4_backend_by_proxy_except_from_internal_networks() {
     let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
     setup.bed.create("services", &service).unwrap();
     setup.check(&[
-        probe("outside", HOST, 8080).over(Family::V4).reaches("a", Address(OUTSIDE)),
-        probe("outside", HOST, 8080).over(Family::V6).reaches("a", Host),
+        probe("outside", HOST, 8080).with_family(Family::V4).reaches("a", Address(OUTSIDE)),
+        probe("outside", HOST, 8080).with_family(Family::V6).reaches("a", Host),
         probe("c", gateway(2), 8080).reaches("a", Host),
-        probe("d", gateway(3), 8080).is_blocked(),
+        probe("d", gateway(3), 8080).expect_blocked(),
     ]);
 }
 
 #[test]
 fn acls_apply_to_and_from_the_host() {
     let [ipv4, ipv6] = gateway(1);
-    let by_protocol =
+    let protocol_acl =
         format!(r#"acl = ["allow tcp from any port {PORT}", "allow udp to any port {PORT}"]"#);
-    let by_source =
+    let source_acl =
         format!(r#"acl = ["deny any from {ipv4}", "deny any from {ipv6}", "allow any"]"#);
-    let plan = Plan::new().network("web", "").port("a", &by_protocol).port("b", &by_source);
+    let plan = Plan::new().network("web", "").port("a", &protocol_acl).port("b", &source_acl);
     let [a, b] = [address(1, 2), address(1, 3)];
     HostSetup::start(plan).check(&[
         probe("host", a, PORT).by(Tcp).reaches("a", Address(gateway(1))),
-        probe("host", a, PORT).by(Udp).is_blocked(),
+        probe("host", a, PORT).by(Udp).expect_blocked(),
         probe("a", gateway(1), PORT).by(Udp).reaches("host", Address(a)),
-        probe("a", gateway(1), PORT).by(Tcp).is_blocked(),
+        probe("a", gateway(1), PORT).by(Tcp).expect_blocked(),
         probe("a", b, PORT).by(Udp).reaches("b", Address(a)),
         probe("b", gateway(1), PORT).reaches("host", Address(b)),
-        probe("host", b, PORT).is_blocked(),
+        probe("host", b, PORT).expect_blocked(),
     ]);
 }
 
@@ -126,7 +126,7 @@ fn the_older_of_two_overlapping_networks_keeps_the_hosts_route() {
     setup.check(&[egress("twin")]);
     setup.check(&probes);
     streams.iter_mut().for_each(echo::round_trip);
-    assert_contains(&host_route(&setup, "newer"), "web");
+    assert_contains(&host_route_status(&setup, "newer"), "web");
 }
 
 #[test]
@@ -143,16 +143,16 @@ fn a_network_does_not_replace_a_host_route_with_the_same_prefix() {
         egress("a"),
         probe("host", addresses, PORT).by(Tcp).reaches("outside", Address(HOST)),
     ]);
-    let cause = host_route(&setup, "web");
-    assert!(routes.iter().any(|route| cause.contains(route)), "{cause}");
+    let route_status = host_route_status(&setup, "web");
+    assert!(routes.iter().any(|route| route_status.contains(route)), "{route_status}");
 }
 
 #[test]
 fn a_host_without_ipv6_runs_ipv4_networks() {
-    let disable = "for scope in all default; do
+    let disable_script = "for scope in all default; do
         echo 1 >/proc/sys/net/ipv6/conf/$scope/disable_ipv6
     done";
-    check_single_stack(Family::V4, disable);
+    check_single_stack(Family::V4, disable_script);
 }
 
 #[test]
@@ -166,12 +166,12 @@ fn check_single_stack(family: Family, remove_other_family: &str) {
     setup.launch();
     setup.add_network("web", "a", &[Plan::address_of(1, 2, family)]);
     setup.publish("a", None, 8080);
-    let probes = [&every_path()[..], &[probe("host", LOOPBACK, 8080).reaches("a", Host)]].concat();
-    setup.check(&Vec::from_iter(probes.iter().map(|probe| probe.over(family))));
+    let probes = [&path_probes()[..], &[probe("host", LOOPBACK, 8080).reaches("a", Host)]].concat();
+    setup.check(&Vec::from_iter(probes.iter().map(|probe| probe.with_family(family))));
 }
 
-/// The `host_route` texts of a network and of its subnets in `show networks`.
-fn host_route(setup: &HostSetup, name: &str) -> String {
+/// The `host_route_status` texts of a network and of its subnets in `show networks`.
+fn host_route_status(setup: &HostSetup, name: &str) -> String {
     let network = &setup.bed.row("networks", "name", name).unwrap();
     let objects = network["subnets"].as_array().unwrap().iter().chain([network]);
     let texts = objects.filter_map(|object| object.get("host_route").and_then(Value::as_str));

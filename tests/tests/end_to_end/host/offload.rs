@@ -13,7 +13,7 @@ fn plan(b_settings: &str) -> Plan {
     let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
     let keys = json!({ "vip": VIPS, "ports": ports, "backends": [{ "endpoint": "b" }] });
     let plan = Plan::new().network("web", "").port("a", "").port("b", b_settings);
-    plan.tables(&service_table("echo", keys)).with_all_ports_as(Kind::VethPacket)
+    plan.tables(&service_toml("echo", keys)).with_all_ports_as(Kind::VethPacket)
 }
 
 fn start(plan: Plan) -> HostSetup {
@@ -25,8 +25,8 @@ fn start(plan: Plan) -> HostSetup {
 /// The client, address and port of each path, over both IP versions.
 fn paths() -> Vec<(&'static str, String, u16)> {
     let b = address(1, 3);
-    let direct = [("a", b, ECHO_PORT), ("host", b, ECHO_PORT), ("a", OUTSIDE, ECHO_PORT)];
-    let rows = direct.into_iter().chain([("outside", HOST, PUBLISHED_PORT)]);
+    let direct_paths = [("a", b, ECHO_PORT), ("host", b, ECHO_PORT), ("a", OUTSIDE, ECHO_PORT)];
+    let rows = direct_paths.into_iter().chain([("outside", HOST, PUBLISHED_PORT)]);
     let rows = rows.flat_map(|(client, to, port)| to.map(|to| (client, to.to_string(), port)));
     rows.chain(VIPS.map(|vip| ("a", vip.to_owned(), ECHO_PORT))).collect()
 }
@@ -49,15 +49,15 @@ fn offloaded_streams(setup: &HostSetup) -> Vec<TcpStream> {
 
 #[test]
 fn the_kernel_forwards_on_every_local_path_and_ports_count_it() {
-    const EXCHANGES: u64 = 500;
+    const ROUND_TRIPS: u64 = 500;
     let setup = start(plan(""));
-    let received = || setup.bed.total("ports", "rx_packets");
+    let rx_packets = || setup.bed.total("ports", "rx_packets");
     for path @ (client, address, port) in &paths() {
         echo::bulk_echo(setup.netns(client), (address, *port));
-        let (mut stream, before) = (connect(&setup, path), received());
-        let worker_packets = setup.bed.worker_packets(&mut stream, EXCHANGES);
-        assert!(worker_packets < EXCHANGES, "{path:?}: {}", setup.bed.show("flows"));
-        assert!(received() - before >= 2 * EXCHANGES, "{path:?}");
+        let (mut stream, before) = (connect(&setup, path), rx_packets());
+        let worker_packets = setup.bed.worker_packets(&mut stream, ROUND_TRIPS);
+        assert!(worker_packets < ROUND_TRIPS, "{path:?}: {}", setup.bed.show("flows"));
+        assert!(rx_packets() - before >= 2 * ROUND_TRIPS, "{path:?}");
     }
     let _streams = offloaded_streams(&setup);
     assert!(setup.bed.run("show flows").contains(&format!("{}:{ECHO_PORT}", VIPS[0])));
@@ -139,11 +139,11 @@ fn a_new_acl_applies_to_offloaded_flows_once_the_api_call_returns() {
 
 #[test]
 fn flows_that_an_acl_allows_are_offloaded_on_every_path() {
-    const EXCHANGES: u64 = 200;
+    const ROUND_TRIPS: u64 = 200;
     let setup = start(plan("acl = [\"allow any\"]"));
     for path in paths().into_iter().chain(OUTSIDE.map(|to| ("b", to.to_string(), ECHO_PORT))) {
         let mut stream = connect(&setup, &path);
-        assert!(setup.bed.worker_packets(&mut stream, EXCHANGES) < EXCHANGES, "{path:?}");
+        assert!(setup.bed.worker_packets(&mut stream, ROUND_TRIPS) < ROUND_TRIPS, "{path:?}");
     }
 }
 
@@ -166,16 +166,16 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
         };
         let partial = |start: u16, csum_offset| partial_checksum(l4_offset + start, csum_offset);
         for valid in [partial(0, csum_field), Offload::PLAIN] {
-            let before = hits();
+            let old_hits = hits();
             wait_until("the flow is offloaded", || {
                 sender.send(&frame, valid);
-                hits() > before
+                hits() > old_hits
             });
         }
-        let before = bed.drops("bad_offload");
+        let old_drops = bed.drops("bad_offload");
         sender.send(&frame, partial(0, 2));
         sender.send(&frame, partial(2, csum_field));
-        wait_until("both are dropped", || bed.drops("bad_offload") == before + 2);
+        wait_until("both are dropped", || bed.drops("bad_offload") == old_drops + 2);
     }
 }
 

@@ -60,7 +60,7 @@ pub(super) fn egress(container: &'static str) -> Probe {
 }
 
 /// A probe from the external host to a published port of container `a`, which must see the client's real address.
-pub(super) fn published(port: u16) -> Probe {
+pub(super) fn published_probe(port: u16) -> Probe {
     probe("outside", HOST, port).reaches("a", Source::Address(OUTSIDE))
 }
 
@@ -82,11 +82,11 @@ impl Probe {
         Self { expected: Some((server, source)), ..self }
     }
 
-    pub(super) fn is_blocked(self) -> Self {
+    pub(super) fn expect_blocked(self) -> Self {
         Self { expected: None, ..self }
     }
 
-    pub(super) fn over(self, family: Family) -> Self {
+    pub(super) fn with_family(self, family: Family) -> Self {
         Self { family: Some(family), ..self }
     }
 
@@ -120,7 +120,7 @@ impl Flow {
         let Probe { client, source_port, .. } = self.probe;
         let (expected, deadline) = (self.expected(), Instant::now() + TIMEOUT);
         let mut outcome = self.attempt(setup);
-        while outcome != expected && expected != BLOCKED && Instant::now() < deadline {
+        while outcome != expected && expected != BLOCKED_OUTCOME && Instant::now() < deadline {
             thread::sleep(RETRY_INTERVAL);
             outcome = self.attempt(setup);
         }
@@ -131,7 +131,7 @@ impl Flow {
 
     fn expected(&self) -> String {
         match self.probe.expected {
-            None => BLOCKED.to_owned(),
+            None => BLOCKED_OUTCOME.to_owned(),
             Some((server, Source::Host)) => format!("{server} sees the host"),
             Some((server, Source::Address(ips))) => {
                 format!("{server} sees {}", self.address_of_family(ips))
@@ -147,8 +147,8 @@ impl Flow {
     }
 
     fn attempt(&self, setup: &HostSetup) -> String {
-        static NUMBER: AtomicUsize = AtomicUsize::new(0);
-        let request = server::request(NUMBER.fetch_add(1, Ordering::Relaxed));
+        static NEXT_REQUEST: AtomicUsize = AtomicUsize::new(0);
+        let request = server::request(NEXT_REQUEST.fetch_add(1, Ordering::Relaxed));
         let exchange = || match self.transport {
             Transport::Tcp => self.connect(),
             _ => self.send(&request),
@@ -157,7 +157,7 @@ impl Flow {
             Ok(reply) => self.describe(setup, &reply),
             Err(_) => match setup.servers.receiver_of(&request) {
                 Some(server) => format!("{server} receives the request, but no reply returns"),
-                None => BLOCKED.to_owned(),
+                None => BLOCKED_OUTCOME.to_owned(),
             },
         }
     }
@@ -167,12 +167,12 @@ impl Flow {
         let Some((server, address, port)) = server::parse_reply(reply) else {
             return format!("connected, with the reply {reply:?}");
         };
-        let is_of_host = || {
+        let is_host_address = || {
             let can_bind = || UdpSocket::bind((address, 0)).is_ok();
             !address.is_loopback() && setup.netns("host").run(can_bind).unwrap()
         };
         match self.probe.expected {
-            Some((_, Source::Host)) if is_of_host() => format!("{server} sees the host"),
+            Some((_, Source::Host)) if is_host_address() => format!("{server} sees the host"),
             Some((_, Source::AddressAndPort(_))) => format!("{server} sees {address} port {port}"),
             _ => format!("{server} sees {address}"),
         }
@@ -239,7 +239,7 @@ impl Flow {
     }
 }
 
-const BLOCKED: &str = "blocked";
+const BLOCKED_OUTCOME: &str = "blocked";
 
 /// How long one attempt waits for a reply that is expected.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -11,27 +11,27 @@ fn a_port_answers_on_every_address_and_device_and_to_local_clients() {
     compare_with_bridges(|setup| {
         setup.publish("a", None, 8080);
         setup.check(&[
-            published(8080),
+            published_probe(8080),
             probe("host", HOST, 8080).reaches("a", Host),
             probe("host", gateway(1), 8080).reaches("a", Host),
-            probe("host", LOOPBACK, 8080).over(V4).reaches("a", Host),
+            probe("host", LOOPBACK, 8080).with_family(V4).reaches("a", Host),
             // The clients are the backend itself, a container of the same network, and a container of another network.
             probe("a", HOST, 8080).reaches("a", Host),
             probe("b", HOST, 8080).reaches("a", Host),
             probe("b", gateway(1), 8080).reaches("a", Host),
             probe("c", HOST, 8080).reaches("a", Host),
             // The port of another machine is not translated.
-            probe("host", OUTSIDE, 8080).is_blocked(),
-            probe("b", OUTSIDE, 8080).is_blocked(),
+            probe("host", OUTSIDE, 8080).expect_blocked(),
+            probe("b", OUTSIDE, 8080).expect_blocked(),
         ]);
 
         add_second_addresses(setup);
         let _relay = add_devices(setup);
-        let on_device = [2, 3, 4, 5].map(|link| {
+        let device_probes = [2, 3, 4, 5].map(|link| {
             probe("outside", on_link(link, 1), 8080).reaches("a", Address(on_link(link, 2)))
         });
         setup.check(&[probe("outside", SECOND_ADDRESSES, 8080).reaches("a", Address(OUTSIDE))]);
-        setup.check(&on_device);
+        setup.check(&device_probes);
     });
 }
 
@@ -47,27 +47,27 @@ fn a_port_is_published_only_on_the_requested_addresses() {
             setup.publish("a", Some(first), 8002);
             setup.publish("b", Some(second), 8002);
         }
-        let external = |to, port| probe("outside", to, port).reaches("a", Address(OUTSIDE));
-        let local = |to, port| probe("host", to, port).reaches("a", Host);
+        let from_outside = |to, port| probe("outside", to, port).reaches("a", Address(OUTSIDE));
+        let from_host = |to, port| probe("host", to, port).reaches("a", Host);
         setup.check(&[
-            external(HOST, 8004).over(V4),
-            local(LOOPBACK, 8004).over(V4),
-            external(HOST, 8004).over(V6).is_blocked(),
-            local(LOOPBACK, 8004).over(V6).is_blocked(),
-            external(HOST, 8006).over(V6),
-            external(HOST, 8006).over(V4).is_blocked(),
-            local(LOOPBACK, 8006).over(V4).is_blocked(),
-            local(LOOPBACK, 8127).over(V4),
-            local(LOOPBACK, 8127).over(V6).is_blocked(),
-            local(HOST, 8127).is_blocked(),
-            external(HOST, 8127).is_blocked(),
-            probe("b", gateway(1), 8127).is_blocked(),
-            external(SECOND_ADDRESSES, 8001),
-            local(SECOND_ADDRESSES, 8001),
-            external(HOST, 8001).is_blocked(),
-            local(LOOPBACK, 8001).is_blocked(),
-            external(HOST, 8002),
-            external(SECOND_ADDRESSES, 8002).reaches("b", Address(OUTSIDE)),
+            from_outside(HOST, 8004).with_family(V4),
+            from_host(LOOPBACK, 8004).with_family(V4),
+            from_outside(HOST, 8004).with_family(V6).expect_blocked(),
+            from_host(LOOPBACK, 8004).with_family(V6).expect_blocked(),
+            from_outside(HOST, 8006).with_family(V6),
+            from_outside(HOST, 8006).with_family(V4).expect_blocked(),
+            from_host(LOOPBACK, 8006).with_family(V4).expect_blocked(),
+            from_host(LOOPBACK, 8127).with_family(V4),
+            from_host(LOOPBACK, 8127).with_family(V6).expect_blocked(),
+            from_host(HOST, 8127).expect_blocked(),
+            from_outside(HOST, 8127).expect_blocked(),
+            probe("b", gateway(1), 8127).expect_blocked(),
+            from_outside(SECOND_ADDRESSES, 8001),
+            from_host(SECOND_ADDRESSES, 8001),
+            from_outside(HOST, 8001).expect_blocked(),
+            from_host(LOOPBACK, 8001).expect_blocked(),
+            from_outside(HOST, 8002),
+            from_outside(SECOND_ADDRESSES, 8002).reaches("b", Address(OUTSIDE)),
         ]);
 
         // The neighbour sends packets for 127.0.0.1 to the host.
@@ -79,10 +79,10 @@ fn a_port_is_published_only_on_the_requested_addresses() {
         );
         setup.run("outside", &script);
         setup.check(&[
-            external(HOST, 8004).over(V4),
-            external(LOOPBACK, 8127).over(V4).is_blocked(),
+            from_outside(HOST, 8004).with_family(V4),
+            from_outside(LOOPBACK, 8127).with_family(V4).expect_blocked(),
             // An external packet for the loopback address does not reach the host's own server either.
-            external(LOOPBACK, PORT).over(V4).is_blocked(),
+            from_outside(LOOPBACK, PORT).with_family(V4).expect_blocked(),
         ]);
     });
 }
@@ -91,7 +91,7 @@ fn a_port_is_published_only_on_the_requested_addresses() {
 fn port_65535_ranges_and_ports_with_stale_conntrack_entries_can_be_published() {
     compare_with_bridges(|setup| {
         setup.publish("a", None, 65_535);
-        setup.check(&[published(65_535)]);
+        setup.check(&[published_probe(65_535)]);
         let range =
             PublishedPorts { backend: "a", address: None, ports: 20_000..=20_066, target: 10_000 };
         setup.publish_ports(&range);
@@ -99,7 +99,7 @@ fn port_65535_ranges_and_ports_with_stale_conntrack_entries_can_be_published() {
 
         // The first datagrams leave conntrack entries without NAT, which later ones would refresh.
         let early_probe = probe("outside", HOST, 5060).by(Udp).source_port(5060);
-        setup.check(&[early_probe.is_blocked()]);
+        setup.check(&[early_probe.expect_blocked()]);
         setup.publish("b", None, 5060);
         setup.check(&[early_probe.reaches("b", Address(OUTSIDE))]);
     });
@@ -113,9 +113,9 @@ fn a_port_answers_at_the_ipv6_loopback_address() {
     setup.publish("b", Some(LOOPBACK[1]), 8081);
     setup.check(&[
         probe("host", LOOPBACK, 8080).reaches("a", Host),
-        probe("host", LOOPBACK, 8081).over(V6).reaches("b", Host),
-        probe("host", LOOPBACK, 8081).over(V4).is_blocked(),
-        probe("outside", HOST, 8081).is_blocked(),
+        probe("host", LOOPBACK, 8081).with_family(V6).reaches("b", Host),
+        probe("host", LOOPBACK, 8081).with_family(V4).expect_blocked(),
+        probe("outside", HOST, 8081).expect_blocked(),
     ]);
 }
 
@@ -129,7 +129,7 @@ fn the_proxy_serves_every_port_of_a_long_range() {
     let backends = json!([{ "address": address(1, 2)[0] }]);
     let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
     // This flow gets a conntrack entry before the DNAT rules of the published ports exist.
-    let early_probe = probe("outside", HOST, 29_999).by(Udp).over(V6).source_port(5060);
+    let early_probe = probe("outside", HOST, 29_999).by(Udp).with_family(V6).source_port(5060);
     setup.check(&[early_probe]);
     setup.bed.create("services", &service).unwrap();
     let range = PublishedPorts { backend: "b", address: None, ports: 1000..=1999, target: 1000 };
@@ -138,17 +138,17 @@ fn the_proxy_serves_every_port_of_a_long_range() {
     for (name, offset) in [("first", 0), ("second", 1), ("last", 9999)] {
         setup.servers.start(setup.netns("a"), 10_000 + offset, name);
         // Each probe uses the same source port.
-        let external = probe("outside", HOST, 20_000 + offset).source_port(5060);
+        let outside_probe = probe("outside", HOST, 20_000 + offset).source_port(5060);
         setup.check(&[
-            external.over(V4).reaches(name, Address(OUTSIDE)),
-            external.over(V6).reaches(name, Host),
+            outside_probe.with_family(V4).reaches(name, Address(OUTSIDE)),
+            outside_probe.with_family(V6).reaches(name, Host),
             probe("host", LOOPBACK, 20_000 + offset).reaches(name, Host),
         ]);
     }
     setup.check(&[
         probe("host", LOOPBACK, 1067).reaches("b", Host),
         probe("outside", HOST, 1067).reaches("b", Address(OUTSIDE)),
-        probe("outside", HOST, 30_000).is_blocked(),
+        probe("outside", HOST, 30_000).expect_blocked(),
     ]);
     // The ruleset must be reloadable from its text form, because administrators save it that way.
     setup.run("host", "nft list ruleset | unshare --net nft -f -");
@@ -190,7 +190,7 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
     for round in 1..=3 {
         setup.publish("a", None, 5060);
         let inbound = probe("outside", HOST, 5060).by(Udp);
-        setup.check(&[inbound.over(V4).reaches("a", Address(OUTSIDE))]);
+        setup.check(&[inbound.with_family(V4).reaches("a", Address(OUTSIDE))]);
         let paths = [("host", LOOPBACK), ("host", HOST), ("outside", HOST), ("b", HOST)];
         let senders = paths.map(|(client, to)| {
             let socket = setup.netns(client).bind_udp("0.0.0.0:0");
@@ -203,7 +203,7 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
         setup.bed.remove("services", &format!("service-{round}")).unwrap();
         thread::sleep(Duration::from_millis(400));
         senders.into_iter().for_each(|sender| drop(sender.stop()));
-        setup.check(&[inbound.is_blocked()]);
+        setup.check(&[inbound.expect_blocked()]);
     }
     assert_contains(&setup.run("host", "nft list table inet watch"), "counter packets 0 ");
 }
@@ -216,8 +216,8 @@ fn ten_thousand_ports_take_few_descriptors_and_little_memory() {
     setup.check(&[probe("outside", HOST, 8080).reaches("b", Address(OUTSIDE))]);
     let usage = |setup: &mut HostSetup| {
         let memory = Memory::of(setup.bed.switch().pid());
-        let descriptors: usize = Resources::of(&mut setup.bed, &[]).files.values().sum();
-        (descriptors, memory.anonymous + memory.shared)
+        let descriptors: usize = Resources::of(&mut setup.bed, &[]).descriptors.values().sum();
+        (descriptors, memory.anon_bytes + memory.shared_bytes)
     };
     let before = usage(&mut setup);
     let range =
@@ -263,8 +263,8 @@ fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
     );
     let relay = start_relay(setup, "tunnel", "link5");
     for (device, link) in [("second", 2), ("lan", 3), ("virtual", 4), ("tunnel", 5)] {
-        setup.assign("host", device, on_link(link, 1));
-        setup.assign("outside", &format!("link{link}"), on_link(link, 2));
+        setup.add_addresses("host", device, on_link(link, 1));
+        setup.add_addresses("outside", &format!("link{link}"), on_link(link, 2));
     }
     relay
 }

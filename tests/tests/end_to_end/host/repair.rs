@@ -7,7 +7,7 @@ fn an_egress_connection_survives_a_crash() {
     let mut setup = start();
     let mut streams = setup.open_streams(&[("a", "outside", OUTSIDE)]);
     setup.bed.restart(Exit::Killed);
-    setup.check(&every_path());
+    setup.check(&path_probes());
     streams.iter_mut().for_each(echo::round_trip);
 }
 
@@ -19,7 +19,7 @@ fn changes_to_the_hosts_device_are_repaired() {
         for device in ["heddle-out", "br-hd-web"] {
             println!("after `ip link set {device} {change}`");
             setup.run("host", &format!("ip link set {device} {change}"));
-            setup.check(&every_path());
+            setup.check(&path_probes());
         }
     }
 }
@@ -27,16 +27,16 @@ fn changes_to_the_hosts_device_are_repaired() {
 fn start() -> HostSetup {
     let mut setup = HostSetup::start(Plan::pair(""));
     setup.publish("a", None, 8080);
-    setup.check(&every_path());
+    setup.check(&path_probes());
     setup
 }
 
 /// The paths to and from the container `a`, which has published the port 8080.
-pub(super) fn every_path() -> [Probe; 4] {
+pub(super) fn path_probes() -> [Probe; 4] {
     [
         probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
         probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),
         egress("a"),
-        published(8080),
+        published_probe(8080),
     ]
 }

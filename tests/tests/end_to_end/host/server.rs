@@ -69,8 +69,8 @@ pub(super) fn receive(
 ) -> std::io::Result<(String, SocketAddr)> {
     let mut bytes = [0; 257];
     let (length, source) = socket.recv_from(&mut bytes)?;
-    let start = if has_header { usize::from(bytes[0] & 0xf) * 4 } else { 0 };
-    Ok((String::from_utf8_lossy(&bytes[start..length]).into_owned(), source))
+    let payload_offset = if has_header { usize::from(bytes[0] & 0xf) * 4 } else { 0 };
+    Ok((String::from_utf8_lossy(&bytes[payload_offset..length]).into_owned(), source))
 }
 
 /// A datagram that servers reply to. It is a TFTP read request, so that conntrack's helper accepts it.

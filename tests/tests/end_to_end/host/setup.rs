@@ -109,11 +109,11 @@ impl HostSetup {
             outcomes: Vec::new(),
             service_count: 0,
         };
-        setup.bed.plan().ports().chain(["host"]).for_each(|name| setup.initialise(name));
+        setup.bed.plan().ports().chain(["host"]).for_each(|name| setup.init_namespace(name));
         setup.add_namespace("outside");
         setup.add_veth("wan", "outside", DEVICE);
-        setup.assign("host", "wan", HOST);
-        setup.assign("outside", DEVICE, OUTSIDE);
+        setup.add_addresses("host", "wan", HOST);
+        setup.add_addresses("outside", DEVICE, OUTSIDE);
         setup.add_default_routes("host", OUTSIDE);
         setup.add_default_routes("outside", HOST);
         setup
@@ -121,7 +121,7 @@ impl HostSetup {
 
     pub(super) fn launch(&mut self) {
         match self.driver {
-            Driver::Bridges => bridges::connect(self),
+            Driver::Bridges => bridges::set_up_bridges(self),
             Driver::Heddle => self.bed.launch_and_wait(),
         }
     }
@@ -158,7 +158,7 @@ impl HostSetup {
 
     pub(super) fn publish_ports(&mut self, published_ports: &PublishedPorts) {
         match self.driver {
-            Driver::Bridges => bridges::publish(self, published_ports),
+            Driver::Bridges => bridges::add_dnat(self, published_ports),
             Driver::Heddle => {
                 self.service_count += 1;
                 let service = published_ports.service(&format!("service-{}", self.service_count));
@@ -190,7 +190,7 @@ impl HostSetup {
     /// Creates a namespace with a server and no device.
     pub(super) fn add_namespace(&mut self, name: &str) {
         self.extra_namespaces.insert(name.to_owned(), self.bed.add_namespace(name));
-        self.initialise(name);
+        self.init_namespace(name);
     }
 
     pub(super) fn add_veth(&self, device: &str, namespace: &str, peer: &str) {
@@ -199,14 +199,14 @@ impl HostSetup {
     }
 
     /// Sets a device up with these addresses and a link-local one. None of them is tentative.
-    pub(super) fn assign(&self, namespace: &str, device: &str, addresses: Addresses) {
+    pub(super) fn add_addresses(&self, namespace: &str, device: &str, addresses: Addresses) {
         let [ipv4, ipv6] = addresses.map(with_prefix);
-        let member = addresses[0].to_string().rsplit('.').next().unwrap().to_owned();
+        let last_octet = addresses[0].to_string().rsplit('.').next().unwrap().to_owned();
         let script = format!(
             "ip link set {device} addrgenmode none; ip link set {device} up
              ip address add {ipv4} dev {device}
              ip address add {ipv6} dev {device} nodad
-             ip address add fe80::{member}/64 dev {device} nodad"
+             ip address add fe80::{last_octet}/64 dev {device} nodad"
         );
         self.run(namespace, &script);
     }
@@ -230,7 +230,7 @@ impl HostSetup {
     }
 
     /// Whether the host forwards IPv4 and IPv6.
-    pub(super) fn forwarding(&self) -> Vec<bool> {
+    pub(super) fn forwarding_flags(&self) -> Vec<bool> {
         let values = self.run("host", &format!("cat {FORWARDING_FILES}"));
         values.lines().map(|value| value == "1").collect()
     }
@@ -258,7 +258,7 @@ impl HostSetup {
     }
 
     /// Starts a namespace's server, and turns off forwarding and the reverse path filter, which it can inherit.
-    fn initialise(&self, name: &str) {
+    fn init_namespace(&self, name: &str) {
         self.set_forwarding(name, false);
         self.run(name, "for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$file; done");
         self.servers.start(self.netns(name), PORT, name);

@@ -34,7 +34,7 @@ pub(crate) trait Backend: Sized {
     /// The device that frames are written into.
     const INJECTION_DEVICE: &str = KERNEL_DEVICE;
     /// The maximum number of frames that are written at once.
-    const BURST: usize;
+    const MAX_BURST: usize;
 
     /// Whether the kernel segments GSO packets from heddle that the device does not support.
     const SEGMENTS_GSO: bool = false;
@@ -76,17 +76,17 @@ pub(crate) struct VethPacket {
 }
 
 pub(crate) struct VethXdp {
-    meter: Arc<Meter>,
+    xsk_counters: Arc<Meter>,
     // Fields are dropped in this order.
     _program: Program,
     _umem: Umem,
-    pins: PathBuf,
+    pin_directory: PathBuf,
 }
 
 impl Backend for Tap {
     const NAME: &str = "TAP";
     const INJECTION_DEVICE: &str = SWITCH_DEVICE;
-    const BURST: usize = 1;
+    const MAX_BURST: usize = 1;
 
     fn open(_: &mut TestSwitch) -> (Self, Box<dyn Port>) {
         let queue = device::open(SWITCH_DEVICE, 1).unwrap().remove(0);
@@ -104,7 +104,7 @@ impl Backend for Tap {
 
 impl Backend for VethPacket {
     const NAME: &str = "veth by packet sockets";
-    const BURST: usize = 257;
+    const MAX_BURST: usize = 257;
     const SEGMENTS_GSO: bool = true;
 
     fn open(_: &mut TestSwitch) -> (Self, Box<dyn Port>) {
@@ -117,8 +117,8 @@ impl Backend for VethPacket {
     /// The kernel removes the VLAN tag before delivery, and silently drops a frame that is too short for that
     /// (`skb_vlan_untag`).
     fn is_dropped_uncounted(frame: &[u8]) -> bool {
-        let tagged = matches!(frame.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]));
-        tagged && frame.len() < 20
+        let is_tagged = matches!(frame.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]));
+        is_tagged && frame.len() < 20
     }
 
     /// Sends one extra frame, because the port reads the kernel's drop counter only once per several received frames.
@@ -136,32 +136,34 @@ impl Backend for VethPacket {
 
 impl Backend for VethXdp {
     const NAME: &str = "veth by AF_XDP";
-    const BURST: usize = 97;
+    const MAX_BURST: usize = 97;
 
     fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>) {
         let index = veth();
         let ledger = Arc::new(Ledger::new(Arc::clone(switch.arena())));
         let umem = Umem::register(ledger).unwrap();
-        let pins = std::env::temp_dir().join(format!("heddle-hostile-{}", std::process::id()));
-        let mut program = Program::load(&Pins::open(&pins, "hostile").unwrap(), index).unwrap();
+        let pin_directory =
+            std::env::temp_dir().join(format!("heddle-hostile-{}", std::process::id()));
+        let mut program =
+            Program::load(&Pins::open(&pin_directory, "hostile").unwrap(), index).unwrap();
         program.attach(None).unwrap();
         let queue = Queue { device: index, number: 0 };
         let settings = Settings { port: PORT, queue, frames: 64, peer: Peer::Veth };
         let port = AfXdp::open(&umem, settings).unwrap();
         program.insert_socket(0, port.socket()).unwrap();
-        let meter = Arc::clone(port.meter());
-        (Self { meter, _program: program, _umem: umem, pins }, Box::new(port))
+        let xsk_counters = Arc::clone(port.meter());
+        (Self { xsk_counters, _program: program, _umem: umem, pin_directory }, Box::new(port))
     }
 
     fn dropped_after_queue(&self) -> u64 {
-        self.meter.read().lost()
+        self.xsk_counters.read().lost()
     }
 }
 
 impl Drop for VethXdp {
     fn drop(&mut self) {
-        let _ = rustix::mount::unmount(&self.pins, rustix::mount::UnmountFlags::DETACH);
-        let _ = fs::remove_dir(&self.pins);
+        let _ = rustix::mount::unmount(&self.pin_directory, rustix::mount::UnmountFlags::DETACH);
+        let _ = fs::remove_dir(&self.pin_directory);
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct WriteCounts {
     /// Frames for which `send` failed.
     pub(crate) refused: u64,
     /// Sent frames that the kernel dropped without counting them.
-    pub(crate) uncounted: u64,
+    pub(crate) uncounted_drops: u64,
 }
 
 /// A device, the switch at one end of it, and a frame generator at the other.
@@ -37,7 +37,7 @@ pub(crate) struct Harness<E> {
     backend: E,
     switch: TestSwitch,
     generator: Generator,
-    uncounted: u64,
+    uncounted_drops: u64,
 }
 
 impl<E: Backend> Harness<E> {
@@ -46,7 +46,7 @@ impl<E: Backend> Harness<E> {
         let (backend, port) = E::open(&mut switch);
         let socket = packet_socket(E::INJECTION_DEVICE).unwrap();
         switch.attach_device(PORT, port);
-        Self { socket, backend, switch, generator, uncounted: 0 }
+        Self { socket, backend, switch, generator, uncounted_drops: 0 }
     }
 
     /// Writes frames at the kernel's end, in bursts of every length. Injects as many at another port, addressed to the
@@ -55,7 +55,7 @@ impl<E: Backend> Harness<E> {
         let mut written = WriteCounts::default();
         let mut remaining = frames;
         while remaining > 0 {
-            let burst = remaining.min(1 + remaining % E::BURST);
+            let burst = remaining.min(1 + remaining % E::MAX_BURST);
             for _ in 0..burst {
                 let mut input = self.generator.next_frame();
                 change(&mut input.header);
@@ -63,18 +63,18 @@ impl<E: Backend> Harness<E> {
                 match rustix::net::send(&self.socket, &bytes, SendFlags::DONTWAIT) {
                     Ok(_) | Err(Errno::NOBUFS) => {
                         written.sent += 1;
-                        written.uncounted += u64::from(E::is_dropped_uncounted(&input.frame));
+                        written.uncounted_drops += u64::from(E::is_dropped_uncounted(&input.frame));
                     }
                     Err(_) => written.refused += 1,
                 }
             }
             self.switch.poll();
             for _ in 0..burst {
-                self.switch.feed(&[addressed_to_device(self.generator.next_frame())]);
+                self.switch.inject(&[addressed_to_device(self.generator.next_frame())]);
             }
             remaining -= burst;
         }
-        self.uncounted += written.uncounted;
+        self.uncounted_drops += written.uncounted_drops;
         self.read_all();
         written
     }
@@ -83,7 +83,7 @@ impl<E: Backend> Harness<E> {
     fn read_all(&mut self) {
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         while self.kernel().queued
-            != self.read() + self.backend.dropped_after_queue() + self.uncounted
+            != self.read() + self.backend.dropped_after_queue() + self.uncounted_drops
         {
             assert!(Instant::now() < deadline, "{:?}, {} read", self.kernel(), self.read());
             self.backend.trigger_counter_read(&self.socket);

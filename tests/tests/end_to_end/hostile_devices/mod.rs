@@ -16,7 +16,7 @@ use harness::Harness;
 use wire_end::in_a_namespace;
 
 /// Frames per direction in each of two passes: one without GSO, and one with it.
-const FRAMES: usize = 20_011;
+const FRAME_COUNT: usize = 20_011;
 
 test_cases! {
     malformed_frames_on_a_tap_are_all_accounted_for: check_backend::<Tap>(|harness| {
@@ -32,7 +32,7 @@ test_cases! {
 }
 
 fn check_backend<E: Backend>(check_coverage: impl FnOnce(&Harness<E>) + Send + 'static) {
-    let frames = tests::env_number("HEDDLE_HOSTILE_FRAMES", FRAMES);
+    let frames = tests::env_number("HEDDLE_HOSTILE_FRAMES", FRAME_COUNT);
     in_a_namespace(move || {
         let mut harness = Harness::<E>::new();
         // The kernel segments a GSO packet that the device does not support, so only non-GSO frames can be counted

@@ -10,7 +10,7 @@ use tests::prelude::*;
 use super::nodes::{lan_address, poll_until};
 use super::workload::Pod::{Client, Far, HostNetwork, Leaving, Near, Probed};
 use super::workload::{
-    EXTERNAL, HOST_PORT, NODE_PORTS, PORTS, Pod, SECOND_PORT_ID_OFFSET, Workload,
+    EXTERNAL_IPS, HOST_PORT, NODE_PORTS, PORTS, Pod, SECOND_PORT_ID_OFFSET, Workload,
 };
 
 /// The probability that this many connections all go to the same one of two backends is 2^-31.
@@ -20,9 +20,9 @@ const SAMPLES: usize = 32;
 pub(super) fn check_paths(workload: &Workload) {
     for &family in workload.nodes.settings.families {
         pods_and_nodes(workload, family);
-        cluster_ips(workload, family);
-        backend_selection(workload, family);
-        external_clients(workload, family);
+        check_cluster_ips(workload, family);
+        check_backend_selection(workload, family);
+        check_external_clients(workload, family);
     }
     let api = workload.cluster_ip("kubernetes", Family::V4);
     for client in [workload.pod(Client), workload.pod(Far), workload.pod(HostNetwork)] {
@@ -32,27 +32,27 @@ pub(super) fn check_paths(workload: &Workload) {
 
 fn pods_and_nodes(workload: &Workload, family: Family) {
     let (client, own_address) = (workload.pod(Client), workload.address(Client, family));
-    let at = |pod| (workload.address(pod, family), PORTS[0]);
+    let pod_addr = |pod| (workload.address(pod, family), PORTS[0]);
     for pod in [Near, Far] {
-        assert_eq!(greeting(client, at(pod)), (pod as usize, own_address));
-        workload.nodes.namespaces.iter().for_each(|node| assert_reaches(node, at(pod), pod));
+        assert_eq!(greeting(client, pod_addr(pod)), (pod as usize, own_address));
+        workload.nodes.namespaces.iter().for_each(|node| assert_reaches(node, pod_addr(pod), pod));
     }
-    let stream = echo::open(client, at(Far));
+    let stream = echo::open(client, pod_addr(Far));
     send_verified(&stream, &stream, (1 << 20) + 257);
-    for server in [at(Far), (workload.cluster_ip("far", family), 53)] {
+    for server in [pod_addr(Far), (workload.cluster_ip("far", family), 53)] {
         let socket = client.connect_udp(server.into(), TIMEOUT);
         socket.send(&[0; 4000]).unwrap();
         socket.recv(&mut [0; 67]).expect("the reply to a fragmented datagram");
     }
     for pod in [Client, Far] {
-        assert_eq!(tcp_greeting(workload.pod(pod), at(HostNetwork)).0, HostNetwork as usize);
+        assert_eq!(tcp_greeting(workload.pod(pod), pod_addr(HostNetwork)).0, HostNetwork as usize);
     }
-    let listener = workload.nodes.outside.listen((lan_address(1, family), 0));
+    let listener = workload.nodes.router.listen((lan_address(1, family), 0));
     let _stream = client.connect_tcp(listener.local_addr().unwrap(), TIMEOUT).unwrap();
     assert_eq!(listener.accept().unwrap().1.ip(), lan_address(11, family), "egress is masqueraded");
 }
 
-fn cluster_ips(workload: &Workload, family: Family) {
+fn check_cluster_ips(workload: &Workload, family: Family) {
     let (client, node) = (workload.pod(Client), workload.nodes.namespaces[0].netns());
     let at = |service| (workload.cluster_ip(service, family), 80);
     for (service, pod) in [("near", Near), ("far", Far)] {
@@ -66,35 +66,35 @@ fn cluster_ips(workload: &Workload, family: Family) {
         assert_eq!(tcp_greeting(client, at("host")).0, HostNetwork as usize);
     }
     assert_eq!(tcp_greeting(workload.pod(Near), at("near")).0, Near as usize, "hairpin");
-    assert_eq!(backends(node, at("both")), numbers([Near, Far]));
+    assert_eq!(backends(node, at("both")), pod_ids([Near, Far]));
     let over_udp = (0..SAMPLES).map(|_| udp_greeting(client, (at("both").0, 53)).0);
-    assert_eq!(over_udp.collect::<BTreeSet<_>>(), numbers([Near, Far]));
+    assert_eq!(over_udp.collect::<BTreeSet<_>>(), pod_ids([Near, Far]));
     assert_eq!(connect(client, at("empty")).unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
 
-fn backend_selection(workload: &Workload, family: Family) {
+fn check_backend_selection(workload: &Workload, family: Family) {
     let (client, remote_client) = (workload.pod(Client), workload.pod(Probed));
-    let at = |service| (workload.cluster_ip(service, family), 80);
-    assert_eq!(backends(client, at("both")), numbers([Near, Far]));
+    let service_addr = |service| (workload.cluster_ip(service, family), 80);
+    assert_eq!(backends(client, service_addr("both")), pod_ids([Near, Far]));
     assert_eq!(
-        backends(client, at("named")),
+        backends(client, service_addr("named")),
         [Near as usize, Far as usize + SECOND_PORT_ID_OFFSET].into()
     );
-    assert_eq!(backends(client, (at("named").0, 81)), numbers([Near, Far]));
-    assert_eq!(backends(client, at("ready")), numbers([Near]));
+    assert_eq!(backends(client, (service_addr("named").0, 81)), pod_ids([Near, Far]));
+    assert_eq!(backends(client, service_addr("ready")), pod_ids([Near]));
     for (client, local_backend) in [(client, Near), (remote_client, Far)] {
-        assert_eq!(backends(client, at("sticky")).len(), 1);
-        assert_eq!(backends(client, at("internal")), numbers([local_backend]));
+        assert_eq!(backends(client, service_addr("sticky")).len(), 1);
+        assert_eq!(backends(client, service_addr("internal")), pod_ids([local_backend]));
     }
 }
 
-fn external_clients(workload: &Workload, family: Family) {
-    let (outside, [far, local, health]) = (workload.nodes.outside.netns(), NODE_PORTS);
+fn check_external_clients(workload: &Workload, family: Family) {
+    let (outside, [far, local, health]) = (workload.nodes.router.netns(), NODE_PORTS);
     let [first, second] = [11, 12].map(|number| lan_address(number, family));
     for (client, node) in [(outside, second), (outside, first), (workload.pod(Client), first)] {
         assert_reaches(client, (node, far), Far);
     }
-    for server in [(second, local), (EXTERNAL[family as usize].parse().unwrap(), 80)] {
+    for server in [(second, local), (EXTERNAL_IPS[family as usize].parse().unwrap(), 80)] {
         assert_eq!(tcp_greeting(outside, server), (Far as usize, lan_address(1, family)));
     }
     assert!(!outside.can_connect((first, local), Duration::from_millis(300)), "it has no backend");
@@ -114,7 +114,7 @@ fn external_clients(workload: &Workload, family: Family) {
 /// no other is left.
 pub(super) fn check_changes(workload: &mut Workload) {
     let families = workload.nodes.settings.families;
-    workload.select("moving", Far);
+    workload.set_selector("moving", Far);
     let open = |family: &Family| {
         let (client, ip) = (workload.pod(Client), workload.cluster_ip("moving", *family));
         (echo::open(client, (ip, 80)), client.connect_udp((ip, 53).into(), Duration::from_secs(1)))
@@ -122,7 +122,7 @@ pub(super) fn check_changes(workload: &mut Workload) {
     let mut connections: Vec<_> = families.iter().map(open).collect();
     for backend in [Far, Near] {
         if backend == Near {
-            workload.select("moving", Near);
+            workload.set_selector("moving", Near);
         }
         for (stream, socket) in &mut connections {
             // kube-proxy deletes conntrack entries after it has changed its rules.
@@ -149,7 +149,7 @@ pub(super) fn check_changes(workload: &mut Workload) {
 
 /// `heddle upgrade` on each node loses no datagram, breaks no connection and refuses no new one.
 pub(super) fn check_upgrades(workload: &Workload) {
-    let (client, outside) = (workload.pod(Client), workload.nodes.outside.netns());
+    let (client, outside) = (workload.pod(Client), workload.nodes.router.netns());
     let (mut flows, mut loads) = (Vec::new(), Vec::new());
     for &family in workload.nodes.settings.families {
         let address = workload.address(Far, family);
@@ -207,7 +207,7 @@ fn backends(client: &Netns, server: (IpAddr, u16)) -> BTreeSet<usize> {
     (0..SAMPLES).map(|_| tcp_greeting(client, server).0).collect()
 }
 
-fn numbers<const N: usize>(pods: [Pod; N]) -> BTreeSet<usize> {
+fn pod_ids<const N: usize>(pods: [Pod; N]) -> BTreeSet<usize> {
     pods.map(|pod| pod as usize).into()
 }
 

@@ -14,7 +14,7 @@ use crate::cgroup::Cgroup;
 use crate::tutorial::{SYSTEMD, run_blocks};
 
 const PAGE: &str = include_str!("../../../../docs/kubernetes.md");
-pub(super) const NAMES: [&str; 2] = ["host-a", "host-b"];
+pub(super) const NODE_NAMES: [&str; 2] = ["host-a", "host-b"];
 const SERVICE_RANGE: [&str; 2] = ["10.96.0.0/16", "fd00:10:96::/112"];
 
 /// The time for Kubernetes to act on a change, on a busy machine.
@@ -46,8 +46,8 @@ pub(super) struct Nodes {
     cgroup: Cgroup,
     pub(super) namespaces: Vec<Container>,
     /// The nodes' default router, which forwards nothing.
-    pub(super) outside: Container,
-    boots: usize,
+    pub(super) router: Container,
+    boot_count: usize,
     bed: Testbed<()>,
 }
 
@@ -72,14 +72,14 @@ impl Nodes {
     /// Starts Kubernetes, and then sets up the pod network as the manual does.
     pub(super) fn start(settings: Settings) -> Self {
         let bed = Testbed::empty();
-        let outside = bed.add_namespace("outside");
+        let router = bed.add_namespace("outside");
         // The bridge gets a fixed MAC address. Otherwise it would inherit a port's, which changes when a node reboots.
-        outside.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up address 02:00:00:00:00:01 type bridge
+        router.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up address 02:00:00:00:00:01 type bridge
             ip address add 192.0.2.1/24 dev lan && ip address add 2001:db8::1/64 dev lan nodad");
         stdout_of(Command::new("sh").args(["-c", CREATE_CERTIFICATE]).current_dir(bed.directory()));
         let cgroup = Cgroup::new();
         let (machines, namespaces) = Default::default();
-        let mut nodes = Self { settings, machines, cgroup, namespaces, outside, boots: 0, bed };
+        let mut nodes = Self { settings, machines, cgroup, namespaces, router, boot_count: 0, bed };
         (0..2).for_each(|node| nodes.boot(node));
         poll_until("the nodes register", || {
             (nodes.list::<Value>("/api/v1/nodes").len() == 2).then_some(())
@@ -97,7 +97,7 @@ impl Nodes {
 
     /// Cuts the power of the second node, and starts it again with its disk.
     pub(super) fn reboot_worker(&mut self) {
-        self.outside.exec(&format!("ip link delete {}", NAMES[1]));
+        self.router.exec(&format!("ip link delete {}", NODE_NAMES[1]));
         drop((self.machines.pop(), self.namespaces.pop()));
         self.boot(1);
         self.machines[1].start_heddle();
@@ -124,31 +124,31 @@ impl Nodes {
     }
 
     fn boot(&mut self, node: usize) {
-        self.boots += 1;
-        let name = NAMES[node];
-        let namespace = self.bed.add_namespace(&format!("boot-{}", self.boots));
+        self.boot_count += 1;
+        let name = NODE_NAMES[node];
+        let namespace = self.bed.add_namespace(&format!("boot-{}", self.boot_count));
         let peer = format!("eth0 address 02:00:00:00:02:1{node} netns {}", namespace.netns_name());
-        self.outside.exec(&format!("ip link add {name} up master lan type veth peer name {peer}"));
+        self.router.exec(&format!("ip link add {name} up master lan type veth peer name {peer}"));
         let disk = self.bed.directory().join(name);
         let machine = Machine::boot(&namespace, &disk);
-        let files = disk.join("etc/kubernetes");
-        fs::create_dir_all(&files).unwrap();
+        let config_dir = disk.join("etc/kubernetes");
+        fs::create_dir_all(&config_dir).unwrap();
         for file in ["key.pem", "cert.pem"] {
-            fs::copy(self.bed.directory().join(file), files.join(file)).unwrap();
+            fs::copy(self.bed.directory().join(file), config_dir.join(file)).unwrap();
         }
-        fs::write(files.join("node.sh"), include_str!("node.sh")).unwrap();
-        let programs = env::var("HEDDLE_KUBERNETES_PATH").expect("the environment of tests/run");
+        fs::write(config_dir.join("node.sh"), include_str!("node.sh")).unwrap();
+        let binary_path = env::var("HEDDLE_KUBERNETES_PATH").expect("the environment of tests/run");
         let addresses = Family::BOTH.map(|family| lan_address(11 + node, family).to_string());
         let [ipv4, ipv6] = addresses.each_ref().map(String::as_str);
         machine.run(&format!(
             "set -e; hostname {name}; chmod +x /etc/kubernetes/node.sh
-             ls {programs}/kubelet || {{ echo run tests/run kubernetes-tools; exit 1; }}
-             ln -s {programs}/{{etcd,kube*}} /usr/local/bin
+             ls {binary_path}/kubelet || {{ echo run tests/run kubernetes-tools; exit 1; }}
+             ln -s {binary_path}/{{etcd,kube*}} /usr/local/bin
              [ {boots} -gt 2 ] || rm -rf /etc/cni
              ip link set eth0 up
              ip address add {ipv4}/24 dev eth0; ip route add default via 192.0.2.1
              ip address add {ipv6}/64 dev eth0 nodad; ip route add default via 2001:db8::1",
-            boots = self.boots
+            boots = self.boot_count
         ));
         let ranges =
             [[ipv4, ipv6], POD_RANGE, SERVICE_RANGE].map(|pair| self.join_enabled_families(pair));

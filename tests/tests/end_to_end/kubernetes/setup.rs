@@ -4,7 +4,7 @@ use tests::prelude::*;
 
 use crate::tutorial::SYSTEMD;
 
-const SETUP: &str = "heddle setup --pod-range 10.240.0.0/12";
+const SETUP_COMMAND: &str = "heddle setup --pod-range 10.240.0.0/12";
 const CNI_CONFIG: &str = "/etc/cni/net.d/10-heddle.conflist";
 
 /// Attaches a new network namespace as a runtime would, and prints its address.
@@ -27,14 +27,14 @@ fn the_cni_configuration_exists_only_while_the_node_can_serve_pods() {
         host.retry(&format!("grep 'not ready for pods.*{reason}' /var/log/heddle"));
         host.run(&format!("test ! -e {CNI_CONFIG}"));
     };
-    let encrypted = format!("{SETUP} --encrypted");
+    let encrypted = format!("{SETUP_COMMAND} --encrypted");
     first.run("mkdir -p /etc/cni/net.d && touch /etc/cni/net.d/10-flannel.conflist");
     assert_contains(&first.run(&encrypted), "remove /etc/cni/net.d/10-flannel.conflist");
     assert_waits(first, "in no cluster");
     first.run("heddle cluster init");
     first.retry(&format!("cmp /etc/heddle/heddle.conflist {CNI_CONFIG}"));
 
-    second.run(SETUP);
+    second.run(SETUP_COMMAND);
     second.run(&format!("heddle cluster join {} 192.0.2.11", first.run("heddle cluster token")));
     assert_waits(second, "`encrypted` differs");
     assert_eq!(second.try_run(&encrypted).status.code(), Some(2), "the file has other settings");
@@ -57,8 +57,8 @@ fn the_pod_network_is_added_to_an_earlier_setup_unless_it_overlaps() {
     let bed = Testbed::<Lan<1>>::lan();
     let [host] = &bed.hosts;
     host.run("mount -t tmpfs tmpfs /opt && heddle setup && cp /etc/heddle/heddle.toml /tmp/before");
-    let refusal = host.try_run(SETUP);
-    assert_contains(&String::from_utf8_lossy(&refusal.stderr), "overlaps 10.240.0.0/16");
+    let setup_output = host.try_run(SETUP_COMMAND);
+    assert_contains(&String::from_utf8_lossy(&setup_output.stderr), "overlaps 10.240.0.0/16");
     host.run("cmp /etc/heddle/heddle.toml /tmp/before && test ! -e /opt/cni");
     for _ in 0..2 {
         host.run("heddle setup --pod-range 10.244.0.0/16");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use tests::prelude::*;
 
-use super::nodes::{NAMES, Nodes, poll_until};
+use super::nodes::{NODE_NAMES, Nodes, poll_until};
 
 /// The ports of every pod. The server on the second port identifies itself by the pod's number plus [`SECOND_PORT_ID_OFFSET`].
 pub(super) const PORTS: [u16; 2] = [8080, 9090];
@@ -17,7 +17,7 @@ pub(super) const HOST_PORT: u16 = 7000;
 /// The node ports of the services `far` and `local`, and the health check of the latter.
 pub(super) const NODE_PORTS: [u16; 3] = [30_080, 30_081, 30_082];
 /// The addresses of the load balancer of the service `local`.
-pub(super) const EXTERNAL: [&str; 2] = ["198.51.100.1", "2001:db8:100::1"];
+pub(super) const EXTERNAL_IPS: [&str; 2] = ["198.51.100.1", "2001:db8:100::1"];
 
 /// A test pod. Its echo server identifies itself by the number of the variant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -55,7 +55,7 @@ impl Pod {
         }
     }
 
-    fn object(self) -> Value {
+    fn manifest(self) -> Value {
         let mut container = json!({
             "name": "sleep", "image": "localhost/sleep:1", "imagePullPolicy": "Never",
             "env": [{ "name": "TEST_POD", "value": self.name() }],
@@ -77,7 +77,7 @@ impl Pod {
         json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": { "name": self.name(), "labels": labels },
             "spec": {
-                "nodeName": NAMES[usize::from(self >= Self::Far)],
+                "nodeName": NODE_NAMES[usize::from(self >= Self::Far)],
                 "hostNetwork": self == Self::HostNetwork,
                 "terminationGracePeriodSeconds": 600,
                 "containers": [container],
@@ -86,7 +86,7 @@ impl Pod {
     }
 
     /// The network namespace of the pod's running container.
-    fn find(self) -> Option<Netns> {
+    fn find_netns(self) -> Option<Netns> {
         let variable = format!("TEST_POD={}", self.name());
         fs::read_dir("/proc").unwrap().flatten().find_map(|process| {
             let environment = fs::read(process.path().join("environ")).ok()?;
@@ -158,12 +158,12 @@ pub(super) struct Workload {
 impl Workload {
     /// Creates the objects, and waits until kube-proxy has applied them.
     pub(super) fn start(nodes: Nodes) -> Self {
-        nodes.apply(&[Pod::ALL.map(Pod::object).to_vec(), services()].concat());
-        let ingress = EXTERNAL.map(|ip| json!({ "ip": ip }));
+        nodes.apply(&[Pod::ALL.map(Pod::manifest).to_vec(), services()].concat());
+        let ingress = EXTERNAL_IPS.map(|ip| json!({ "ip": ip }));
         let status = json!({ "status": { "loadBalancer": { "ingress": ingress } } });
         nodes.kubectl(&format!("patch service local --subresource=status --patch '{status}'"));
-        let [ipv4, ipv6] = EXTERNAL;
-        nodes.outside.sh(&format!(
+        let [ipv4, ipv6] = EXTERNAL_IPS;
+        nodes.router.sh(&format!(
             "ip route add {ipv4} via 192.0.2.12; ip route add {ipv6} via 2001:db8::12"
         ));
         let (namespaces, pod_addresses, cluster_ips) = Default::default();
@@ -192,7 +192,7 @@ impl Workload {
     }
 
     /// Changes a service's selector to match `pod`, and waits until kube-proxy has applied the change.
-    pub(super) fn select(&mut self, name: &str, pod: Pod) {
+    pub(super) fn set_selector(&mut self, name: &str, pod: Pod) {
         self.nodes.apply(&[service(name, pod.services()[0], json!({}))]);
         let families = self.nodes.settings.families;
         poll_until("the service has its new backend", || {
@@ -238,7 +238,7 @@ impl Workload {
     fn wait_for_pods(&mut self) {
         for pod in Pod::ALL {
             self.namespaces.entry(pod).or_insert_with(|| {
-                let netns = poll_until(&format!("{pod:?} runs"), || pod.find());
+                let netns = poll_until(&format!("{pod:?} runs"), || pod.find_netns());
                 serve(&netns, PORTS[0], pod as usize);
                 serve(&netns, PORTS[1], pod as usize + SECOND_PORT_ID_OFFSET);
                 netns

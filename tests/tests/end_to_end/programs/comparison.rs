@@ -33,20 +33,20 @@ pub(super) fn compare(path: Path, cases: &[Case]) {
     for (case, outcome) in &reference {
         assert!(outcome.errors.is_empty(), "{case:?} fails on the kernel: {outcome:#?}");
     }
-    let mut faults = Vec::new();
+    let mut mismatches = Vec::new();
     for driver in [Driver::Default, Driver::OffloadOff] {
         let mut topology = Topology::start(path, driver);
         for (case, outcome) in run(&mut topology, &files, cases) {
-            let kernel = &reference[&case];
-            if outcome != *kernel {
+            let kernel_outcome = &reference[&case];
+            if outcome != *kernel_outcome {
                 let drops = topology.drops();
-                faults.push(format!(
-                    "{case:?}, {driver:?}: {outcome:?}\nthe kernel: {kernel:?}\ndrops: {drops:?}"
+                mismatches.push(format!(
+                    "{case:?}, {driver:?}: {outcome:?}\nthe kernel: {kernel_outcome:?}\ndrops: {drops:?}"
                 ));
             }
         }
     }
-    assert!(faults.is_empty(), "{path:?}:\n{}", faults.join("\n"));
+    assert!(mismatches.is_empty(), "{path:?}:\n{}", mismatches.join("\n"));
 }
 
 fn programs(cases: &[Case]) -> BTreeSet<Program> {

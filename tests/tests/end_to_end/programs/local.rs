@@ -19,8 +19,8 @@ pub(super) const HOST_SOURCE_ADDRESSES: [IpAddr; 2] =
 
 const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 1));
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 100));
-const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 1, 1));
-const LAN: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 1, 2));
+const HOST_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 1, 1));
+const LAN_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 1, 2));
 
 pub(super) struct LocalHost {
     pub(super) bed: Testbed,
@@ -34,8 +34,8 @@ impl LocalHost {
         let plan = Plan::new().host(driver.settings()).network("web", "").port("client", "");
         let plan = backends.iter().fold(plan, |plan, name| plan.port(name, ""));
         let bed = Testbed::prepare(plan.with_all_ports_as(Kind::VethPacket));
-        let lan = bed.add_lan(1500, &[LAN]);
-        assign(bed.host(), NIC, &[HOST]);
+        let lan = bed.add_lan(1500, &[LAN_IP]);
+        add_addresses(bed.host(), NIC, &[HOST_IP]);
         let mut host = Self { bed, lan, backends };
         if driver == Driver::Kernel {
             host.create_bridge();
@@ -56,8 +56,8 @@ impl LocalHost {
             Path::PublishedFromHost => {
                 Route::new(self.bed.host(), Ipv4Addr::LOCALHOST.into(), &backends)
             }
-            Path::PublishedFromLan => Route::new(&self.lan, HOST, &backends),
-            Path::Egress => Route::new(client, LAN, &[(&self.lan, LAN)]),
+            Path::PublishedFromLan => Route::new(&self.lan, HOST_IP, &backends),
+            Path::Egress => Route::new(client, LAN_IP, &[(&self.lan, LAN_IP)]),
             _ => Route::new(client, self.address("a"), &backends),
         }
     }

@@ -62,7 +62,7 @@ impl Files {
         }
         let files = Self { lab: Lab::new(Cancel::new()).unwrap(), payload };
         fs::write(files.lab.directory().join("payload"), &files.payload).unwrap();
-        for script in programs.iter().filter_map(|program| program.spec().prepare) {
+        for script in programs.iter().filter_map(|program| program.spec().prepare_script) {
             process::run(files.command("sh").args(["-ec", script])).unwrap();
         }
         files
@@ -81,7 +81,7 @@ impl Server {
     /// Starts a program's server, and waits until it answers on its loopback device.
     pub(super) fn start(files: &Files, program: Program, netns: &Netns, address: IpAddr) -> Self {
         let server =
-            Self::spawn(Client::new(files, program, netns, address), program.spec().server);
+            Self::spawn(Client::new(files, program, netns, address), program.spec().server_script);
         server.wait_until_ready(Client::new(files, program, netns, LOOPBACK));
         server
     }
@@ -132,7 +132,7 @@ impl<'a> Client<'a> {
     /// Connects, sends one request and disconnects.
     pub(super) fn request_once(self, number: u16, request: &str) -> Result<Reply, String> {
         let spec = self.program.spec();
-        let mut session = self.spawn(number, spec.one_shot.unwrap_or(spec.session));
+        let mut session = self.spawn(number, spec.one_shot.unwrap_or(spec.session_script));
         let reply = session.request(request)?;
         session.finish().map(|_| reply)
     }

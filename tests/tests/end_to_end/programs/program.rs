@@ -20,17 +20,18 @@ pub(super) enum Program {
 pub(super) struct Spec {
     pub(super) port: u16,
     /// A script that creates the files that all servers of a test share.
-    pub(super) prepare: Option<&'static str>,
-    pub(super) server: &'static str,
+    pub(super) prepare_script: Option<&'static str>,
+    pub(super) server_script: &'static str,
     /// A client script that keeps one connection open, and prints a [`Reply`] for each `request` on its standard input.
-    pub(super) session: &'static str,
+    pub(super) session_script: &'static str,
     pub(super) request: &'static str,
-    /// The client for a single request, if that is not `session`.
+    /// The client for a single request, if that is not `session_script`.
     pub(super) one_shot: Option<&'static str>,
-    /// A script that uploads the file `payload` and prints its download, on one connection. It can call `session` as a shell function.
+    /// A script that uploads the file `payload` and prints its download, on one connection. It can call `session_script` as a shell
+    /// function.
     pub(super) bulk: Option<&'static str>,
     /// A substring of the server's banner, for protocols in which the server sends first.
-    pub(super) greeting: Option<&'static str>,
+    pub(super) banner: Option<&'static str>,
 }
 
 /// A connection as its server sees it. All servers report it in the format of Redis's `CLIENT INFO`.
@@ -76,86 +77,86 @@ const SELECT_PAYLOAD: &str = r#"{ printf "select '"; cat payload; echo "';"; } |
 
 const MARIADB: Spec = Spec {
     port: 3306,
-    prepare: Some(include_str!("servers/mariadb-prepare.sh")),
-    server: include_str!("servers/mariadb.sh"),
-    session: "mariadb --no-defaults --user=client --host=$ADDRESS --port=$PORT --skip-ssl \
+    prepare_script: Some(include_str!("servers/mariadb-prepare.sh")),
+    server_script: include_str!("servers/mariadb.sh"),
+    session_script: "mariadb --no-defaults --user=client --host=$ADDRESS --port=$PORT --skip-ssl \
               --connect-timeout=$TIMEOUT --skip-reconnect --batch --unbuffered --skip-column-names",
     request: "select concat('addr=', host, ' laddr=', @@report_host, ':', @@port) \
               from information_schema.processlist where id = connection_id();\n",
     one_shot: None,
     bulk: Some(SELECT_PAYLOAD),
-    greeting: Some("MariaDB"),
+    banner: Some("MariaDB"),
 };
 
 const POSTGRESQL: Spec = Spec {
     port: 5432,
     // The link bypasses Debian's Perl wrapper, which costs more than psql itself.
-    prepare: Some(
+    prepare_script: Some(
         "ln -s $(dirname $(ls -v /usr/lib/postgresql/*/bin/initdb | tail -n 1)) postgresql
          install --directory --owner=postgres cluster
          setpriv --reuid=postgres postgresql/initdb --no-sync --auth=trust --wal-segsize=1 cluster
          echo 'host all all all trust' >cluster/pg_hba.conf",
     ),
-    server: include_str!("servers/postgresql.sh"),
-    session: "postgresql/psql --no-psqlrc --host=$ADDRESS --port=$PORT --username=postgres \
+    server_script: include_str!("servers/postgresql.sh"),
+    session_script: "postgresql/psql --no-psqlrc --host=$ADDRESS --port=$PORT --username=postgres \
               --no-align --tuples-only --set=ON_ERROR_STOP=1",
     request: "select format('addr=%s:%s laddr=%s:%s', \
               inet_client_addr(), inet_client_port(), inet_server_addr(), inet_server_port());\n",
     one_shot: None,
     bulk: Some(SELECT_PAYLOAD),
-    greeting: None,
+    banner: None,
 };
 
 const REDIS: Spec = Spec {
     port: 6379,
     // The binary is in redis-tools. The package redis-server adds this link and a system service.
-    prepare: Some("ln -s /usr/bin/redis-check-rdb redis-server"),
-    server: "../redis-server --port $PORT --protected-mode no --save ''",
-    session: "redis-cli -h $ADDRESS -p $PORT",
+    prepare_script: Some("ln -s /usr/bin/redis-check-rdb redis-server"),
+    server_script: "../redis-server --port $PORT --protected-mode no --save ''",
+    session_script: "redis-cli -h $ADDRESS -p $PORT",
     request: "client info\n",
     one_shot: Some("redis-cli -h $ADDRESS -p $PORT client info"),
     bulk: Some("redis-cli -h $ADDRESS -p $PORT -x echo <payload"),
-    greeting: None,
+    banner: None,
 };
 
 const NGINX: Spec = Spec {
     port: 8080,
-    prepare: None,
-    server: include_str!("servers/nginx.sh"),
+    prepare_script: None,
+    server_script: include_str!("servers/nginx.sh"),
     // Uses socat instead of curl, because curl reads all its requests before it sends the first.
-    session: "socat - TCP:$ADDRESS:$PORT",
+    session_script: "socat - TCP:$ADDRESS:$PORT",
     request: "GET / HTTP/1.1\r\nHost: nginx\r\n\r\n",
     one_shot: Some("curl -q -fsS http://$ADDRESS:$PORT/"),
     bulk: Some("url=http://$ADDRESS:$PORT/file; curl -q -fsS -T payload $url --next -f $url"),
-    greeting: None,
+    banner: None,
 };
 
 const OPENSSH: Spec = Spec {
     port: 2222,
-    prepare: Some(
+    prepare_script: Some(
         r#"for key in host_key user_key; do ssh-keygen -q -t ecdsa -N '' -f $key; done
            echo "* $(cat host_key.pub)" >known_hosts"#,
     ),
-    server: include_str!("servers/openssh.sh"),
-    session: r#"ssh -F none -o BatchMode=yes -o UserKnownHostsFile=known_hosts -i user_key \
+    server_script: include_str!("servers/openssh.sh"),
+    session_script: r#"ssh -F none -o BatchMode=yes -o UserKnownHostsFile=known_hosts -i user_key \
                 -p $PORT root@$ADDRESS "${1:-sh}""#,
     request: "set -- $SSH_CONNECTION; echo addr=$1:$2 laddr=$3:$4\n",
     one_shot: None,
     bulk: Some("session cat <payload"),
-    greeting: Some("SSH-2.0-OpenSSH"),
+    banner: Some("SSH-2.0-OpenSSH"),
 };
 
 const DNSMASQ: Spec = Spec {
     port: *DNS_PORTS.start(),
-    prepare: None,
-    server: include_str!("servers/dnsmasq.sh"),
+    prepare_script: None,
+    server_script: include_str!("servers/dnsmasq.sh"),
     // A fixed source port makes the queries of a session one flow.
-    session: "while read -r name; do
+    session_script: "while read -r name; do
                   dig -r -b 0.0.0.0#$((10000 + 257 * NUMBER)) @$ADDRESS -p $PORT \
                       +short +tries=1 +timeout=$TIMEOUT $name TXT
               done",
     request: "server.test\n",
     one_shot: None,
     bulk: None,
-    greeting: None,
+    banner: None,
 };

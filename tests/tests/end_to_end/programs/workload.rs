@@ -9,7 +9,7 @@ use super::program::{DNS_PORTS, Program, Reply};
 /// The observation of a client in one exchange with a server, or its error message.
 pub(super) type Exchange = Result<String, String>;
 
-const NO_GREETING: &str = "connected, but no greeting arrived";
+const NO_BANNER: &str = "connected, but no greeting arrived";
 
 /// The probability that 47 connections miss one of three backends is 3 × (2/3)^47, or 2e-8.
 const CONNECTIONS: u16 = 47;
@@ -43,14 +43,14 @@ impl Case {
     /// Every program with every workload that applies to it.
     pub(super) fn all() -> Vec<Self> {
         let cases = |program| Workload::ALL.map(|workload| Self { workload, program });
-        Program::ALL.into_iter().flat_map(cases).filter(Self::applies).collect()
+        Program::ALL.into_iter().flat_map(cases).filter(Self::is_applicable).collect()
     }
 
-    fn applies(&self) -> bool {
+    fn is_applicable(&self) -> bool {
         match self.workload {
             Workload::Pool | Workload::Short => true,
             Workload::Bulk => self.program.spec().bulk.is_some(),
-            Workload::Greeting => self.program.spec().greeting.is_some(),
+            Workload::Greeting => self.program.spec().banner.is_some(),
             Workload::ManyServers => self.program == Program::Dnsmasq,
         }
     }
@@ -64,7 +64,7 @@ impl Workload {
             Self::Pool => Pool::open(client).resume(),
             Self::Bulk => vec![transfer(client)],
             Self::Short => at_steady_rate(CONNECTIONS, |number| short_connection(client, number)),
-            Self::Greeting => at_steady_rate(CONNECTIONS, |_| read_greeting(client)),
+            Self::Greeting => at_steady_rate(CONNECTIONS, |_| read_banner(client)),
             Self::ManyServers => query_many_servers(client),
         }
     }
@@ -89,7 +89,7 @@ impl Pool {
     pub(super) fn open(client: Client<'_>) -> Self {
         let spec = client.program.spec();
         let open = |number| {
-            let mut session = client.spawn(number, spec.session);
+            let mut session = client.spawn(number, spec.session_script);
             session.request(spec.request).map(|reply| (session, reply))
         };
         Self { request: spec.request, sessions: concurrently(0..POOL_SIZE, open) }
@@ -105,14 +105,14 @@ impl Pool {
                     return Err(format!("the reply changed from {first_reply:?} to {reply:?}"));
                 }
             }
-            session.finish().map(|_| format!("resumed from {}", source(first_reply)))
+            session.finish().map(|_| format!("resumed from {}", observed_source(first_reply)))
         })
     }
 }
 
 fn transfer(client: Client<'_>) -> Exchange {
     let spec = client.program.spec();
-    let script = format!("session() {{ {}; }}; {}", spec.session, spec.bulk.unwrap());
+    let script = format!("session() {{ {}; }}; {}", spec.session_script, spec.bulk.unwrap());
     let output = client.spawn(0, &script).finish()?;
     let (sent, received) = (&client.files.payload, output.trim_ascii_end());
     if sent == received {
@@ -124,20 +124,20 @@ fn transfer(client: Client<'_>) -> Exchange {
 
 fn short_connection(client: Client<'_>, number: u16) -> Exchange {
     let reply = client.request_once(number, client.program.spec().request)?;
-    Ok(format!("from {} to {}", source(reply), reply.server))
+    Ok(format!("from {} to {}", observed_source(reply), reply.server))
 }
 
 /// Uses a plain socket, because ssh does not wait for the greeting before it sends its own.
-fn read_greeting(client: Client<'_>) -> Exchange {
+fn read_banner(client: Client<'_>) -> Exchange {
     let stream = client.netns.connect_tcp(client.destination, TIMEOUT);
     let mut stream = stream.map_err(|error| error.to_string())?;
     let mut prefix = [0; 32];
     stream.read_exact(&mut prefix).map_err(|error| match error.kind() {
-        ErrorKind::WouldBlock => NO_GREETING.to_owned(),
+        ErrorKind::WouldBlock => NO_BANNER.to_owned(),
         _ => error.to_string(),
     })?;
     let text = prefix.escape_ascii().to_string();
-    let expected = client.program.spec().greeting.unwrap();
+    let expected = client.program.spec().banner.unwrap();
     if text.contains(expected) { Ok(expected.to_owned()) } else { Err(text) }
 }
 
@@ -151,7 +151,7 @@ fn query_many_servers(client: Client<'_>) -> Vec<Exchange> {
 }
 
 /// The client's address as the server sees it.
-fn source(reply: Reply) -> String {
+fn observed_source(reply: Reply) -> String {
     match reply.client.map(|client| client.ip()) {
         Some(address) if HOST_SOURCE_ADDRESSES.contains(&address) => "the host".to_owned(),
         Some(address) => address.to_string(),

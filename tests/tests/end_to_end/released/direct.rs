@@ -34,22 +34,22 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
     }
     let listen = |netns: &Netns| netns.listen(("::", PORT));
     let (backend, remote) = (listen(&inside), listen(&outside));
-    let published = || open_stream(&outside, (host, PUBLISHED_PORT), &backend);
-    let egress = || open_stream(&inside, (server, PORT), &remote);
-    let direct = || {
+    let open_published = || open_stream(&outside, (host, PUBLISHED_PORT), &backend);
+    let open_egress = || open_stream(&inside, (server, PORT), &remote);
+    let open_direct = || {
         eventually("direct egress", || {
-            egress().filter(|[_, end]| SNAT_PORTS.contains(&end.peer_addr().unwrap().port()))
+            open_egress().filter(|[_, end]| SNAT_PORTS.contains(&end.peer_addr().unwrap().port()))
         })
     };
     // For each kind of connection, the client sends first on one and the server on the other.
-    let mut streams = vec![direct(), direct()];
-    streams.extend([(); 2].map(|()| eventually("the published port", published)));
+    let mut streams = vec![open_direct(), open_direct()];
+    streams.extend([(); 2].map(|()| eventually("the published port", open_published)));
     streams.iter_mut().step_by(2).for_each(|ends| ends.reverse());
-    let datagrams = open_udp_flow(&inside, &outside, server);
+    let udp_flow = open_udp_flow(&inside, &outside, server);
 
     bed.upgrade_from(0, released_binary);
 
-    streams.extend([egress().unwrap(), published().unwrap()]);
+    streams.extend([open_egress().unwrap(), open_published().unwrap()]);
     for [first, second] in &streams {
         // Each transfer is larger than either end's TCP window.
         for (from, to) in [(first, second), (second, first)] {
@@ -60,8 +60,8 @@ fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
     for (from, to) in [(1, 0), (0, 1)] {
         // Retries, because the XDP program redirects the old release's SNAT ports until the old process has exited.
         eventually("a datagram", || {
-            datagrams[from].send(b"!").unwrap();
-            datagrams[to].recv(&mut [0]).ok()
+            udp_flow[from].send(b"!").unwrap();
+            udp_flow[to].recv(&mut [0]).ok()
         });
     }
 }

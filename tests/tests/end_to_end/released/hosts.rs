@@ -9,7 +9,7 @@ use super::release::Release;
 /// Long enough for a Raft election with an unoptimised binary on a busy machine.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The stored state refers to these namespaces by name, so they cannot have a lab's unique prefix.
-const STORED_NAMESPACES: [&str; 2] = ["heddle-released-web", "heddle-released-db"];
+const FIXED_NAMESPACES: [&str; 2] = ["heddle-released-web", "heddle-released-db"];
 pub(crate) const FIRST_ADDRESS: &str = "192.0.2.11";
 pub(crate) const SECOND_ADDRESS: &str = "192.0.2.12";
 const FRONT_SERVICE: (&str, u16) = ("10.66.0.201", 80);
@@ -81,7 +81,7 @@ impl HostPair {
         let bed = Testbed::empty();
         let lock = fs::File::create(std::env::temp_dir().join("heddle-released.lock")).unwrap();
         lock.lock().unwrap();
-        let [web, db] = STORED_NAMESPACES.map(|name| {
+        let [web, db] = FIXED_NAMESPACES.map(|name| {
             // A killed test may have left the namespace behind.
             let _ = Netns::remove(name);
             Netns::create(name).unwrap()
@@ -125,7 +125,7 @@ impl HostPair {
         );
         let switch = Switch::start(self.bed.lab(), host, binary, &configuration);
         let switch = switch.unwrap_or_else(|error| panic!("{name}: {error}"));
-        Host { switch, pair: self, netns: host.netns(), state, client: binary.to_owned() }
+        Host { switch, pair: self, netns: host.netns(), state, cli_binary: binary.to_owned() }
     }
 
     /// Creates an endpoint on the second host, and connects from it to the service `front` over the encrypted overlay.
@@ -160,9 +160,9 @@ impl HostPair {
         &self,
         first: &Host<'_>,
         token: &str,
-        missing: impl Fn(&Names) -> Result<(), String>,
+        check_names: impl Fn(&Names) -> Result<(), String>,
     ) -> Names {
-        let second = self.start_second("host-c", "192.0.2.13", &first.client);
+        let second = self.start_second("host-c", "192.0.2.13", &first.cli_binary);
         second.join(token, FIRST_ADDRESS);
         let _inbound = self.attach_client(&second);
         let _local = open_stream(&self.web, FRONT_SERVICE);
@@ -178,14 +178,14 @@ impl HostPair {
                 let _ = socket.send_to(b"probe", destination);
             }
             let names = first.metrics();
-            missing(&names).map(|()| names)
+            check_names(&names).map(|()| names)
         })
     }
 }
 
 impl Drop for HostPair {
     fn drop(&mut self) {
-        STORED_NAMESPACES.iter().for_each(|name| _ = Netns::remove(name));
+        FIXED_NAMESPACES.iter().for_each(|name| _ = Netns::remove(name));
     }
 }
 
@@ -196,7 +196,7 @@ pub(crate) struct Host<'s> {
     netns: &'s Netns,
     state: PathBuf,
     /// The binary used for CLI commands. It stays at the version that the host was started with, even after an upgrade.
-    client: PathBuf,
+    cli_binary: PathBuf,
 }
 
 /// The output of `heddle upgrade --json`.
@@ -230,7 +230,7 @@ impl Host<'_> {
             "Options": { "com.docker.network.generic": self.pair.release.docker_options },
             "IPv4Data": [{ "Pool": "10.70.0.0/24", "Gateway": "10.70.0.1/24" }],
         });
-        self.docker("NetworkDriver.CreateNetwork", &network);
+        self.call_plugin("NetworkDriver.CreateNetwork", &network);
     }
 
     /// The API's responses for the objects of [`Host::create_objects`].
@@ -242,14 +242,14 @@ impl Host<'_> {
         }
         for (route, keys) in REPORTS {
             let mut report = self.api("GET", route, &Value::Null)?;
-            retain(&mut report, keys);
+            retain_keys(&mut report, keys);
             objects.insert(route.to_owned(), report);
         }
         Ok(objects)
     }
 
     pub(crate) fn remove_objects(&self) {
-        self.docker("NetworkDriver.DeleteNetwork", &json!({ "NetworkID": DOCKER_NETWORK }));
+        self.call_plugin("NetworkDriver.DeleteNetwork", &json!({ "NetworkID": DOCKER_NETWORK }));
         for table in &self.pair.release.record_tables {
             self.api("DELETE", &format!("{table}/first"), &Value::Null).unwrap();
         }
@@ -265,7 +265,7 @@ impl Host<'_> {
     }
 
     /// Creates a cluster and returns its join token for workers.
-    pub(crate) fn init(&self) -> String {
+    pub(crate) fn init_cluster(&self) -> String {
         self.run("cluster init");
         self.token()
     }
@@ -284,8 +284,8 @@ impl Host<'_> {
             let mut status: Value =
                 serde_json::from_str(&self.run("cluster status --json")).unwrap();
             let members: Vec<Member> = serde_json::from_value(status["members"].take()).unwrap();
-            let is_met = members.len() == 2 && members.iter().all(&condition);
-            if is_met { Ok(()) } else { Err(format!("{members:?}")) }
+            let is_satisfied = members.len() == 2 && members.iter().all(&condition);
+            if is_satisfied { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
 
@@ -308,15 +308,15 @@ impl Host<'_> {
 
     /// Like [`Host::run`], but retries: the command may fail until the cluster has a leader, or until an update has
     /// arrived.
-    pub(crate) fn run_until_accepted(&self, words: &str) -> String {
-        retry("a command", || self.try_run(words))
+    pub(crate) fn run_until_accepted(&self, arguments: &str) -> String {
+        retry("a command", || self.try_run(arguments))
     }
 
-    fn try_run(&self, words: &str) -> Result<String, String> {
-        let mut command = Command::new(&self.client);
+    fn try_run(&self, arguments: &str) -> Result<String, String> {
+        let mut command = Command::new(&self.cli_binary);
         command.arg("--api").arg(self.state.with_extension("api"));
-        command.args(words.split_whitespace().map(|word| word.replace('~', " ")));
-        result_of(&mut command).map_err(|error| format!("heddle {words}: {error}"))
+        command.args(arguments.split_whitespace().map(|word| word.replace('~', " ")));
+        result_of(&mut command).map_err(|error| format!("heddle {arguments}: {error}"))
     }
 
     fn api(&self, method: &str, route: &str, body: &Value) -> Result<Value, String> {
@@ -324,7 +324,7 @@ impl Host<'_> {
     }
 
     /// Calls the network plugin as Docker Engine does.
-    pub(crate) fn docker(&self, method: &str, body: &Value) {
+    pub(crate) fn call_plugin(&self, method: &str, body: &Value) {
         self.call("docker", "POST", &format!("/{method}"), body).unwrap();
     }
 
@@ -350,12 +350,12 @@ fn open_stream(client: &Netns, server: (&str, u16)) -> TcpStream {
 }
 
 /// Removes every key that is not in `keys` from a JSON value, recursively.
-fn retain(value: &mut Value, keys: &[&str]) {
+fn retain_keys(value: &mut Value, keys: &[&str]) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| retain(item, keys)),
+        Value::Array(items) => items.iter_mut().for_each(|item| retain_keys(item, keys)),
         Value::Object(object) => {
             object.retain(|key, _| keys.contains(&key.as_str()));
-            object.values_mut().for_each(|item| retain(item, keys));
+            object.values_mut().for_each(|item| retain_keys(item, keys));
         }
         _ => {}
     }

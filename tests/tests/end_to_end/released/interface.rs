@@ -15,14 +15,14 @@ pub(crate) fn commands(binary: &Path) -> Names {
     let mut pending = vec!["heddle".to_owned()];
     while let Some(command) = pending.pop() {
         let help = stdout_of(Command::new(binary).args(command.split(' ').skip(1)).arg("-h"));
-        let mut arguments = 0;
+        let mut positional_count = 0;
         for entry in help_entries(&help) {
             let (syntax, text) = entry.split_once("  ").unwrap_or((&entry, ""));
             let spellings = match syntax.chars().next() {
                 Some('-') => flags(syntax),
                 Some('<' | '[') => {
-                    arguments += 1;
-                    vec![format!("ARGUMENT{arguments}")]
+                    positional_count += 1;
+                    vec![format!("ARGUMENT{positional_count}")]
                 }
                 _ if syntax == "help" => continue,
                 _ => {
@@ -93,7 +93,7 @@ impl<'d> SchemaVisitor<'d> {
         for (keyword, value) in node.as_object().into_iter().flatten() {
             let items = as_items(value).iter();
             match keyword.as_str() {
-                "$ref" => self.follow(value.as_str().unwrap(), path),
+                "$ref" => self.follow_ref(value.as_str().unwrap(), path),
                 "properties" | "paths" | "responses" | "content" => {
                     let separator = if keyword == "properties" { '.' } else { ' ' };
                     for (name, inner) in value.as_object().unwrap() {
@@ -125,7 +125,7 @@ impl<'d> SchemaVisitor<'d> {
         self.visit(node, path);
     }
 
-    fn follow(&mut self, reference: &'d str, path: &str) {
+    fn follow_ref(&mut self, reference: &'d str, path: &str) {
         if !self.references.contains(&reference) {
             let target = self.document.pointer(reference.trim_start_matches('#'));
             self.references.push(reference);

@@ -23,7 +23,7 @@ fn the_worker_is_upgraded_first(release: &Release) {
 fn each_version_joins_a_cluster_of_the_other(release: &Release) {
     for (manager, worker) in [(release.binary(), heddle()), (heddle(), release.binary())] {
         let pair = HostPair::new(release);
-        let hosts = cluster(&pair, &manager, &worker);
+        let hosts = start_cluster(&pair, &manager, &worker);
         round_trip(&mut pair.attach_client(&hosts[1]));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
     }
@@ -33,24 +33,24 @@ fn each_version_joins_a_cluster_of_the_other(release: &Release) {
 /// through published ports, and to the outside.
 fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     let pair = HostPair::new(release);
-    let mut hosts = cluster(&pair, &release.binary(), &release.binary());
+    let mut hosts = start_cluster(&pair, &release.binary(), &release.binary());
     let mut stream = pair.attach_client(&hosts[1]);
-    let mut through_hosts = pair.connect_through_hosts();
+    let mut host_streams = pair.connect_through_hosts();
     for upgraded_host in order {
-        let before = hosts[0].objects().unwrap();
+        let old_objects = hosts[0].objects().unwrap();
         let reopened_ports = hosts[upgraded_host].upgrade(&heddle());
         // Earlier releases attach to a named bridge with a packet socket, whereas the current version adds a TAP as a bridge port.
         let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
-        let reopened =
+        let reopen_message =
             |name| format!("port `{name}` (af_packet) is reopened: packets are lost meanwhile");
         assert_eq!(
             reopened_ports,
-            Vec::from_iter(bridges.filter(|_| upgraded_host == 0).map(reopened))
+            Vec::from_iter(bridges.filter(|_| upgraded_host == 0).map(reopen_message))
         );
         round_trip(&mut stream);
         round_trip(&mut pair.connect());
-        through_hosts.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);
-        retry("the objects", || check_objects(&before, &hosts[0].objects()?));
+        host_streams.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);
+        retry("the objects", || check_objects(&old_objects, &hosts[0].objects()?));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
         if upgraded_host == order[0] {
             replicate(&hosts);
@@ -65,7 +65,7 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     });
     hosts[1].run("service update front --drain 43s");
     round_trip(&mut stream);
-    through_hosts.iter_mut().for_each(round_trip);
+    host_streams.iter_mut().for_each(round_trip);
 }
 
 /// Makes both hosts managers. Each change then needs both versions to accept it into the Raft log.
@@ -80,9 +80,9 @@ fn replicate(hosts: &[Host<'_>; 2]) {
     }
 }
 
-fn cluster<'s>(pair: &'s HostPair, manager: &Path, worker: &Path) -> [Host<'s>; 2] {
+fn start_cluster<'s>(pair: &'s HostPair, manager: &Path, worker: &Path) -> [Host<'s>; 2] {
     let hosts = [pair.start_first(manager), pair.start_second("host-b", SECOND_ADDRESS, worker)];
-    hosts[1].join(&hosts[0].init(), FIRST_ADDRESS);
+    hosts[1].join(&hosts[0].init_cluster(), FIRST_ADDRESS);
     hosts[0].create_objects();
     hosts
 }

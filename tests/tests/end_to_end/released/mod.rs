@@ -41,7 +41,7 @@ test_each_release! {
 }
 
 fn every_command_and_flag_is_offered(release: &Release) {
-    assert_names(&names(release, "commands.txt"), &interface::commands(&heddle()));
+    assert_names(&released_names(release, "commands.txt"), &interface::commands(&heddle()));
 }
 
 /// Appending `--help` tests a flag or scenario without running it: clap rejects an unknown argument before it handles `--help`.
@@ -68,27 +68,27 @@ fn every_api_route_field_and_value_is_in_the_schema(release: &Release) {
 
 fn compare_schema(release: &Release, name: &str) {
     let file = release.fixture(&format!("schema-{name}.json.gz"));
-    let released = stdout_of(Command::new("gzip").arg("-dc").arg(file));
-    let current = stdout_of(Command::new(heddle()).args(["schema", name]));
-    let [released, current] =
-        [released, current].map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
+    let released_schema = stdout_of(Command::new("gzip").arg("-dc").arg(file));
+    let current_schema = stdout_of(Command::new(heddle()).args(["schema", name]));
+    let [released, current] = [released_schema, current_schema]
+        .map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
     assert_names(&released, &current);
 }
 
-fn names(release: &Release, name: &str) -> Names {
+fn released_names(release: &Release, name: &str) -> Names {
     fs::read_to_string(release.fixture(name)).unwrap().lines().map(str::to_owned).collect()
 }
 
 /// Fails with the released names that are missing from the current binary.
 fn check_names(released: &Names, current: &Names) -> Result<(), String> {
     assert!(!released.is_empty());
-    report(released.difference(current).map(|name| format!("{name} is gone")).collect())
+    to_result(released.difference(current).map(|name| format!("{name} is gone")).collect())
 }
 
 /// Fails with the places where today's responses differ from the released ones.
 fn check_objects(released: &hosts::Objects, current: &hosts::Objects) -> Result<(), String> {
     let changes = released.iter().flat_map(|(route, old)| differences(old, &current[route], route));
-    report(changes.collect())
+    to_result(changes.collect())
 }
 
 /// Responses may gain keys. The lists in a report may also gain items and change their order; those in an object may not.
@@ -102,9 +102,9 @@ fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
             old.iter().flat_map(compare).collect()
         }
         (Value::Array(old), Value::Array(new)) if !is_object(path) => {
-            let is_kept =
+            let is_still_present =
                 |old: &&Value| new.iter().any(|new| differences(old, new, path).is_empty());
-            let missing = old.iter().filter(|old| !is_kept(old));
+            let missing = old.iter().filter(|old| !is_still_present(old));
             missing.map(|old| format!("{path} lacks {old}")).collect()
         }
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
@@ -120,7 +120,7 @@ fn is_object(path: &str) -> bool {
     hosts::REPORTS.iter().all(|(report, _)| route != Some(report))
 }
 
-fn report(changes: Vec<String>) -> Result<(), String> {
+fn to_result(changes: Vec<String>) -> Result<(), String> {
     let report = format!("differs from the release:\n{}", changes.join("\n"));
     if changes.is_empty() { Ok(()) } else { Err(report) }
 }

@@ -22,18 +22,18 @@ test_each_release! {
 
 fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
     let pair = HostPair::new(release);
-    let before = unpack(release, "standalone", &pair);
+    let old_contents = unpack(release, "standalone", &pair);
     let host = start(release, "standalone", &pair);
     host.remove_objects();
     host.stop();
 
     // Leftover rows would show that the current binary does not know one of the released database tables.
-    let after = Contents::of(&pair.state());
-    after.assert_nothing_renamed(&before);
-    for (table, rows) in &before.tables {
+    let new_contents = Contents::of(&pair.state());
+    new_contents.assert_nothing_renamed(&old_contents);
+    for (table, rows) in &old_contents.tables {
         assert!(*rows > 0, "the fixture has no row in {table}");
         assert!(
-            after.tables[table] == 0 || NEVER_EMPTY_TABLES.contains(&&**table),
+            new_contents.tables[table] == 0 || NEVER_EMPTY_TABLES.contains(&&**table),
             "{table} keeps rows"
         );
     }
@@ -41,37 +41,37 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
 
 fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
     let pair = HostPair::new(release);
-    let before = unpack(release, "manager", &pair);
+    let old_contents = unpack(release, "manager", &pair);
     let host = start(release, "manager", &pair);
     let token = fs::read_to_string(release.fixture("manager-token.txt")).unwrap();
     assert_eq!(host.token(), token.trim());
-    let metrics = names(release, "metrics.txt");
+    let metrics = released_names(release, "metrics.txt");
     pair.metrics_in_use(&host, token.trim(), |current| check_names(&metrics, current));
     // Rewrites docker.json. The cluster's files were rewritten when the second host joined.
-    host.docker("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
+    host.call_plugin("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
     host.stop();
 
-    let after = Contents::of(&pair.state());
-    after.assert_nothing_renamed(&before);
-    assert_names(&before.keys, &after.keys);
+    let new_contents = Contents::of(&pair.state());
+    new_contents.assert_nothing_renamed(&old_contents);
+    assert_names(&old_contents.keys, &new_contents.keys);
 }
 
 /// A manager without a Raft snapshot replays its log and takes a new snapshot, which has the JSON keys of the current version.
 fn a_raft_snapshot_keeps_its_keys(release: &Release) {
     let pair = HostPair::new(release);
     unpack(release, "manager", &pair);
-    let released = take_snapshot(&pair).unwrap();
-    let current = retry("a new snapshot", || {
+    let old_snapshot = remove_snapshot(&pair).unwrap();
+    let new_snapshot = retry("a new snapshot", || {
         let host = pair.start_first(&heddle());
         host.token();
         // The manager checks once a second whether it has a snapshot, and locks the database while it runs.
         thread::sleep(Duration::from_millis(1200));
         host.stop();
-        take_snapshot(&pair).ok_or_else(|| "there is none".to_owned())
+        remove_snapshot(&pair).ok_or_else(|| "there is none".to_owned())
     });
     // These keys are ignored, because they depend on each host's last request and on the addresses in quarantine.
     let is_stable_key = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
-    let [released, current] = [released, current].map(|snapshot| {
+    let [released, current] = [old_snapshot, new_snapshot].map(|snapshot| {
         let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_stable_key);
         keys.map(|key| key.replace(|c: char| c.is_ascii_digit(), "")).collect()
     });
@@ -79,7 +79,7 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
 }
 
 /// Removes the Raft snapshot from the manager's database and returns it.
-fn take_snapshot(pair: &HostPair) -> Option<Value> {
+fn remove_snapshot(pair: &HostPair) -> Option<Value> {
     let database = Database::open(pair.state().join("managers.redb")).unwrap();
     let transaction = database.begin_write().unwrap();
     let mut table = transaction.open_table(TableDefinition::<&str, &[u8]>::new("rest")).unwrap();

@@ -36,10 +36,10 @@ impl Clients {
             let tasks = tasks()?;
             let serves_all_tasks = |host: &usize| {
                 let log = self.0[*host].lock().unwrap();
-                let recent =
+                let recent_results =
                     log.iter().rev().take(REQUIRED_SUCCESSES).filter(|(time, _)| *time > started);
                 let replying_tasks: Vec<_> =
-                    recent.filter_map(|(_, task)| task.as_ref().ok()).collect();
+                    recent_results.filter_map(|(_, task)| task.as_ref().ok()).collect();
                 replying_tasks.len() == REQUIRED_SUCCESSES
                     && BTreeSet::from_iter(replying_tasks).into_iter().eq(&tasks)
             };

@@ -18,10 +18,10 @@ fn roles_and_members_follow_the_swarm() {
     let create_service = "docker service create --detach --no-resolve-image --name rotating \
                     --network mynet --endpoint-mode dnsrr web";
     let allocations = || second.run("heddle cluster pools | grep 'addresses of'");
-    let before = allocations();
+    let old_allocations = allocations();
     second.run(create_service);
     second.retry("heddle service inspect rotating | grep '\"address\"'");
-    assert_eq!(allocations(), before, "the task's address is the swarm's");
+    assert_eq!(allocations(), old_allocations, "the task's address is the swarm's");
 
     // The removed node still runs its engine and heddle.
     second.run("heddle show sas | grep host-2");
@@ -54,7 +54,7 @@ fn a_swarm_with_autolock_forms_the_cluster_and_follows_promotions() {
 #[test]
 fn a_node_that_cannot_enrol_refuses_tasks() {
     let swarm = Swarm::install();
-    swarm.host(0).run(&block(7951).replace("drop", "reject"));
+    swarm.host(0).run(&block_command(7951).replace("drop", "reject"));
     swarm.host(0).run("docker swarm init");
     swarm.join(1, "worker", 0);
     let manager = swarm.host(0);
@@ -69,16 +69,16 @@ fn a_node_that_cannot_enrol_refuses_tasks() {
 #[ignore = "it takes minutes: tests/run swarm-faults"]
 fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     let mut scenario = Scenario::start();
-    let recoveries = "grep -c 'recovered the cluster as' /var/log/heddle || true";
+    let count_recoveries = "grep -c 'recovered the cluster as' /var/log/heddle || true";
 
     // Blocks only the port of heddle's cluster, so that the cluster loses its quorum while the swarm keeps its own.
     let hosts = HOSTS.map(|host| scenario.swarm.host(host));
-    hosts.iter().for_each(|host| _ = host.run(&block(7950)));
+    hosts.iter().for_each(|host| _ = host.run(&block_command(7950)));
     hosts[0].retry("heddle cluster status | grep -c dead | grep 2");
     // The key rotation fails after 20 s, which is several times as long as a wrongful automatic recovery would take to start.
     hosts[0].run("! heddle cluster rotate-keys && docker node ls");
     for host in hosts {
-        assert_eq!(host.run(recoveries), "0");
+        assert_eq!(host.run(count_recoveries), "0");
         host.run("nft delete table inet f");
     }
     scenario.swarm.wait_for_cluster(0, 3, 3);
@@ -96,7 +96,7 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     scenario.wait_for_service(&[0]);
 
     // Isolates the new swarm. The old managers keep running the old swarm, which lacks the newly published port.
-    surviving_manager.run(&block(2377));
+    surviving_manager.run(&block_command(2377));
     surviving_manager
         .retry("docker service update --detach --no-resolve-image --publish-add 8081:81 frontend");
     surviving_manager.retry("heddle service inspect frontend | grep 8081");
@@ -115,7 +115,7 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     [1, 2].into_iter().for_each(|host| scenario.swarm.join(host, "manager", 0));
     scenario.swarm.wait_for_cluster(0, 3, 3);
     scenario.wait_for_service(&HOSTS);
-    assert_eq!([first, second, third].map(|host| host.run(recoveries)), ["1", "0", "0"]);
+    assert_eq!([first, second, third].map(|host| host.run(count_recoveries)), ["1", "0", "0"]);
 }
 
 #[test]
@@ -166,10 +166,10 @@ fn addresses_that_the_swarm_reuses_work_at_once() {
     let manager = scenario.swarm.host(0);
     // Each round uses four of the subnet's 13 addresses, so former task addresses are reused as virtual IPs and vice versa.
     for _ in 0..5 {
-        manager.run(SERVICE);
+        manager.run(CREATE_SERVICE);
         scenario.wait_for_service(&HOSTS);
-        let errors = "docker service ps --no-trunc --format '{{.Error}}' frontend";
-        assert_eq!(manager.run(errors), "");
+        let list_errors = "docker service ps --no-trunc --format '{{.Error}}' frontend";
+        assert_eq!(manager.run(list_errors), "");
         manager.run("docker service rm frontend");
     }
 }
@@ -194,7 +194,7 @@ fn a_node_behind_nat_uses_the_address_that_the_swarm_advertises() {
 }
 
 /// A shell command that drops TCP and UDP packets from other hosts to `port`.
-fn block(port: u16) -> String {
+fn block_command(port: u16) -> String {
     format!(
         "nft 'table inet f {{ chain in {{ type filter hook input priority 0; \
          iif eth0 meta l4proto {{ tcp, udp }} th dport {port} drop; }}; }}'"

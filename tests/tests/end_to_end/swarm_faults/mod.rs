@@ -13,7 +13,7 @@ use swarm::{HOSTS, Swarm, address, name};
 
 /// A task is healthy once it listens, and finishes its requests when it is stopped. Its host name is
 /// its ID.
-const SERVICE: &str = "docker service create --detach --no-resolve-image --name frontend \
+const CREATE_SERVICE: &str = "docker service create --detach --no-resolve-image --name frontend \
     --network mynet --replicas 3 --publish 8080:80 --hostname '{{.Task.ID}}' --restart-delay 1s \
     --update-parallelism 0 --update-order start-first --update-failure-action continue \
     --update-monitor 1s --health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s --health-retries 30 \
@@ -42,7 +42,7 @@ struct Scenario {
 
 #[test]
 fn a_service_survives_the_loss_of_a_manager() {
-    Scenario::start().fail(Fault::PowerLoss, random().choose(&HOSTS));
+    Scenario::start().fail_host(Fault::PowerLoss, random().choose(&HOSTS));
 }
 
 #[test]
@@ -87,7 +87,7 @@ impl Scenario {
 
     fn deploy(swarm: Swarm) -> Self {
         swarm.host(0).run("docker network create --driver heddle:swarm --opt encrypted mynet");
-        swarm.host(0).run(SERVICE);
+        swarm.host(0).run(CREATE_SERVICE);
         Self { clients: Clients::start(swarm.router.netns()), swarm }
     }
 
@@ -104,21 +104,21 @@ impl Scenario {
                 self.swarm.power_on(&HOSTS);
             }
             Fault::PowerLoss | Fault::Reboot => {
-                self.fail(fault, host);
+                self.fail_host(fault, host);
                 self.swarm.power_on(&[host]);
             }
             Fault::Partition => {
-                self.fail(fault, host);
+                self.fail_host(fault, host);
                 self.swarm.set_connected(host, true);
             }
             Fault::EngineStop => {
-                self.fail(fault, host);
+                self.fail_host(fault, host);
                 self.swarm.host(host).start_docker();
             }
         }
         self.swarm.wait_for_cluster(host, 3, 3);
-        let managers = "docker node ls | grep Ready | grep -c 'Leader\\|Reachable'";
-        self.swarm.host(host).retry(&format!("{managers} | grep 3"));
+        let count_managers = "docker node ls | grep Ready | grep -c 'Leader\\|Reachable'";
+        self.swarm.host(host).retry(&format!("{count_managers} | grep 3"));
         self.wait_for_service(&HOSTS);
         if matches!(fault, Fault::RoleChange) {
             assert_eq!(self.clients.failures(&HOSTS, started), []);
@@ -127,7 +127,7 @@ impl Scenario {
     }
 
     /// A host fails during an update. The others must recover, and fail no request in the next update.
-    fn fail(&mut self, fault: Fault, host: usize) {
+    fn fail_host(&mut self, fault: Fault, host: usize) {
         let started = Instant::now();
         self.update(other_hosts(host)[0]);
         match fault {
@@ -186,7 +186,7 @@ impl Scenario {
     /// Waits until the service's tasks all run on these hosts, and each of the hosts serves them all. An
     /// update that a fault interrupts can leave the swarm with more than three tasks.
     fn wait_for_service(&self, hosts: &[usize]) {
-        let list = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
+        let list_tasks = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
                     --format '{{.ID}} {{.Node}} {{.CurrentState}}' frontend";
         let running_task = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
             [id, node, "Running", ..] if hosts.iter().any(|host| name(*host) == node) => {
@@ -195,7 +195,7 @@ impl Scenario {
             _ => None,
         };
         self.clients.wait_for(hosts, || {
-            let output = self.swarm.host(hosts[0]).try_run(list).stdout;
+            let output = self.swarm.host(hosts[0]).try_run(list_tasks).stdout;
             let tasks: Option<BTreeSet<_>> =
                 String::from_utf8_lossy(&output).lines().map(running_task).collect();
             tasks.filter(|tasks| tasks.len() >= 3)

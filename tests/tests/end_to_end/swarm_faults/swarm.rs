@@ -26,8 +26,8 @@ impl Swarm {
         let (bed, disks) = (Testbed::empty(), tempfile::tempdir().unwrap());
         let router = bed.add_namespace("router");
         let mut swarm = Self { hosts: Default::default(), router, disks, bed };
-        swarm.ip("link add lan address 02:00:00:00:02:01 up type bridge");
-        swarm.ip("address add 192.0.2.1/24 dev lan");
+        swarm.run_ip("link add lan address 02:00:00:00:02:01 up type bridge");
+        swarm.run_ip("address add 192.0.2.1/24 dev lan");
         HOSTS.into_iter().for_each(|host| swarm.boot(host));
         swarm.on_each(&HOSTS, |machine| {
             machine.run("heddle setup");
@@ -67,7 +67,7 @@ impl Swarm {
     }
 
     pub(super) fn power_off(&mut self, host: usize) {
-        self.ip(&format!("link delete {}", name(host)));
+        self.run_ip(&format!("link delete {}", name(host)));
         let (machine, container) = self.hosts[host].take().expect("the host has power");
         drop(machine);
         Netns::remove(container.netns_name()).unwrap();
@@ -83,13 +83,13 @@ impl Swarm {
 
     pub(super) fn set_connected(&self, host: usize, is_connected: bool) {
         let master = if is_connected { "master lan" } else { "nomaster" };
-        self.ip(&format!("link set {} {master}", name(host)));
+        self.run_ip(&format!("link set {} {master}", name(host)));
     }
 
     fn boot(&mut self, host: usize) {
         let (name, container) = (name(host), self.bed.add_namespace(&name(host)));
         let peer = format!("eth0 address 02:00:00:00:02:1{host} netns {}", container.netns_name());
-        self.ip(&format!("link add {name} up master lan type veth peer name {peer}"));
+        self.run_ip(&format!("link add {name} up master lan type veth peer name {peer}"));
         let machine = Machine::boot(&container, &self.disks.path().join(name));
         machine.run(&format!(
             "ip link set eth0 up && ip address add {}/24 dev eth0 && ip route add default via 192.0.2.1",
@@ -103,8 +103,8 @@ impl Swarm {
     }
 
     /// Runs `ip` on the router.
-    fn ip(&self, words: &str) {
-        self.router.exec(&format!("ip {words}"));
+    fn run_ip(&self, arguments: &str) {
+        self.router.exec(&format!("ip {arguments}"));
     }
 }
 

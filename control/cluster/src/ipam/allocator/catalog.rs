@@ -46,16 +46,16 @@ impl Allocations {
     fn check_service(&mut self, new: &ServiceDefinition, now: Duration) -> Result<(), AllocError> {
         self.network_mut(&new.network)?;
         self.ports.expire(now);
-        let mut count = self.ports.count();
+        let mut port_count = self.ports.count();
         for &(protocol, port) in &new.ports {
             match self.ports.holder(port_key(protocol, port)) {
                 Some(holder) if holder.service != new.name => {
                     return Err(holder.port_taken_error(port));
                 }
                 Some(_) => {}
-                None => count += 1,
+                None => port_count += 1,
             }
         }
-        if count <= MAX_PUBLISHED_PORTS { Ok(()) } else { Err(AllocError::TooMuch) }
+        if port_count <= MAX_PUBLISHED_PORTS { Ok(()) } else { Err(AllocError::TooMuch) }
     }
 }

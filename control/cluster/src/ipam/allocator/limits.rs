@@ -97,7 +97,7 @@ impl Allocations {
 mod tests {
     use super::*;
     use crate::HostId;
-    use crate::ipam::allocator::{AllocError, Grant, address};
+    use crate::ipam::allocator::{AllocError, Grant, to_address};
     use crate::rpc::MAX_RESPONSE_BYTES;
     use crate::testing::create_network_in;
 
@@ -111,9 +111,9 @@ mod tests {
         allocations: &mut Allocations,
         op: impl Fn(u32) -> AllocRequest,
     ) -> usize {
-        let error_at = |number| Some((number, apply(allocations, op(number), 0).err()?));
+        let refusal_at = |number| Some((number, apply(allocations, op(number), 0).err()?));
         let (granted_count, first_error) =
-            (0..1 << 20).find_map(error_at).expect("a limit is reached");
+            (0..1 << 20).find_map(refusal_at).expect("a limit is reached");
         assert_eq!(first_error, AllocError::TooMuch);
         granted_count as usize
     }
@@ -142,7 +142,7 @@ mod tests {
     fn released_address_blocks_count_against_the_limit_until_their_quarantine_ends() {
         let mut allocations = Allocations::default();
         apply(&mut allocations, create_network_in("web", "fd00::/64", String::new()), 0).unwrap();
-        let ip = |number| address((0xfd << 120) + 2 + u128::from(number));
+        let ip = |number| to_address((0xfd << 120) + 2 + u128::from(number));
         let claim = |number| AllocRequest::Claim { network: "web".to_owned(), address: ip(number) };
         assert_eq!(
             repeat_until_refused(&mut allocations, claim),

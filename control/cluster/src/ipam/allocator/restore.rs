@@ -16,10 +16,10 @@ impl Allocations {
             self.vnis.release(network.vni.into(), name, now + self.settings.rest);
         }
         for NetworkDefinition { name, vni, subnets, settings } in definitions {
-            let is_same = |old: &Network| {
+            let is_same_network = |old: &Network| {
                 old.vni == *vni && old.subnets.iter().map(|subnet| &subnet.prefix).eq(subnets)
             };
-            let subnets = match old_networks.remove(name).filter(is_same) {
+            let subnets = match old_networks.remove(name).filter(is_same_network) {
                 Some(old) => old.subnets,
                 None => subnets
                     .iter()

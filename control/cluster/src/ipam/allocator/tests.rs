@@ -146,8 +146,8 @@ fn published_port_belongs_to_one_service() {
     assert_eq!(port(apply(&mut ipam, 1, publish(Some(8080), "web"))), 8080);
     assert_eq!(port(apply(&mut ipam, 1, publish(None, "web"))), 30_000);
     assert!(ipam.publishing().into_iter().eq(["web-net"]));
-    let moved = testing::publish(Some(8080), "web", "other");
-    assert_eq!(port(apply(&mut ipam, 1, moved)), 8080);
+    let moved_request = testing::publish(Some(8080), "web", "other");
+    assert_eq!(port(apply(&mut ipam, 1, moved_request)), 8080);
     assert!(ipam.publishing().into_iter().eq(["other", "web-net"]));
     assert_eq!(port(apply(&mut ipam, 2, publish(None, "db"))), 30_001);
     let error = apply(&mut ipam, 2, publish(Some(8080), "db")).unwrap_err();

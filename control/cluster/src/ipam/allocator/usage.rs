@@ -36,8 +36,8 @@ impl Allocations {
                 usage(resource, subnet.blocks.taken((first, last)), capacity)
             })
         });
-        let used = self.vnis.taken((FIRST_VNI, LAST_VNI));
-        let vnis = usage("VXLAN identifiers".to_owned(), used, LAST_VNI - FIRST_VNI + 1);
+        let used_vnis = self.vnis.taken((FIRST_VNI, LAST_VNI));
+        let vnis = usage("VXLAN identifiers".to_owned(), used_vnis, LAST_VNI - FIRST_VNI + 1);
         let ports = [TCP, UDP, SCTP].map(|protocol| {
             let (low, high) = DYNAMIC_PORTS;
             let (first, last) = (port_key(protocol, low), port_key(protocol, high));

@@ -108,8 +108,8 @@ fn a_refused_service_change_leaves_the_state_unchanged() {
     assert_eq!((cluster.revision(), &cluster.state.allocations), (initial, &before));
 
     cluster.allocate(WORKER, put("front", &[8081], Some(initial))).unwrap();
-    let outdated = put("front", &[], Some(initial));
-    assert_eq!(cluster.allocate(MANAGER, outdated), Err(AllocError::NotHeld));
+    let stale_request = put("front", &[], Some(initial));
+    assert_eq!(cluster.allocate(MANAGER, stale_request), Err(AllocError::NotHeld));
     cluster.allocate(WORKER, publish(Some(8080), "other", "web")).unwrap();
 }
 
@@ -134,12 +134,12 @@ fn cluster_wide_services_require_protocol_version_2() {
 #[test]
 fn service_definitions_beyond_the_total_size_limit_are_refused() {
     let mut cluster = Cluster::new();
-    let put = |number: usize| {
+    let put_numbered = |number: usize| {
         let (name, network, body) = (format!("s{number}"), "web".to_owned(), "\"".repeat(100_000));
         let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
         CatalogChange::PutService { service, expected: None }.to_request()
     };
-    let refusal = (0..257).find_map(|number| cluster.allocate(WORKER, put(number)).err());
+    let refusal = (0..257).find_map(|number| cluster.allocate(WORKER, put_numbered(number)).err());
     assert_eq!(refusal, Some(AllocError::TooMuch));
     assert!(encode(&cluster.state.definitions()).len() <= MAX_TOTAL_BYTES);
 }

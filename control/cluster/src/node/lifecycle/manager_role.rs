@@ -44,8 +44,8 @@ impl LocalNode {
             self.delete_raft_log().await;
         } else if let Some(revision) = self.handler.rollback.lost_revision.get() {
             self.stop_raft().await;
-            return Err(self.note_rollback(revision));
-        } else if let Some(failure) = manager.failure() {
+            return Err(self.record_rollback(revision));
+        } else if let Some(failure) = manager.fatal_error() {
             self.stop_raft().await;
             return Err(manager::Error::from(Box::new(failure)).into());
         }
@@ -84,7 +84,7 @@ impl LocalNode {
     }
 
     /// The replicated state that results from replaying this host's whole Raft log.
-    pub(crate) async fn logged_state(&self) -> Result<State, MaintenanceError> {
+    pub(crate) async fn replay_log(&self) -> Result<State, MaintenanceError> {
         let path = self.resources.directory.join(FILE_NAME);
         let log = match self.handler.manager() {
             Some(manager) => manager.machine.log.clone(),
@@ -101,12 +101,12 @@ impl LocalNode {
         let connect = move |to, node: &BasicNode| {
             let target = node.addr.parse().ok().zip(member_rpc.tls_for(Some(to)).ok());
             let client = target.map(|(address, tls)| RpcClient::new(address, tls));
-            RpcLink { to, addresses: Rc::clone(&addresses), client }
+            RpcLink { target: to, addresses: Rc::clone(&addresses), client }
         };
         let manager = Manager::start(host, log, connect.clone(), SNAPSHOT_INTERVAL).await?;
         // A recovery writes the Raft log before the credentials, so after a crash the log may have the newer epoch.
         self.credentials.epoch = self.credentials.epoch.max(manager.machine.state().roster.epoch);
-        self.member_rpc.trust.note_epoch(self.credentials.epoch);
+        self.member_rpc.trust.raise_epoch(self.credentials.epoch);
         self.handler.set_manager(manager.clone(), self.credentials.epoch);
         self.tasks.raft.spawn_local(manager.clone().run_timers(connect));
         self.tasks.raft.spawn_local(manager.clone().reconcile_voters());
@@ -128,7 +128,7 @@ impl LocalNode {
         if let Some(lost) = self.credentials.lost_revision {
             let has_other_voters = view.deciding.iter().any(|voter| *voter != host);
             if !(view.is_whole && view.revision >= lost && has_other_voters) {
-                return Err(self.note_rollback(lost));
+                return Err(self.record_rollback(lost));
             }
             tracing::warn!("discarding the rolled-back Raft log: another manager has a newer one");
             self.delete_raft_log().await;
@@ -136,24 +136,24 @@ impl LocalNode {
         }
         let log = Manager::open_log(&self.resources.directory, is_voter)?;
         if log.is_sole_voter(host) {
-            let revision = newest_revision(&self.member_rpc, self.other_addresses()).await;
+            let revision = newest_revision(&self.member_rpc, self.peer_addresses()).await;
             let revision = revision.max(self.credentials.view.revision);
             if revision > log.last_index() {
-                return Err(self.note_rollback(revision));
+                return Err(self.record_rollback(revision));
             }
         }
         Ok(log)
     }
 
     /// Records that the Raft log was rolled back, so that Raft does not start even after a restart at which no member is reachable.
-    fn note_rollback(&mut self, revision: u64) -> Error {
+    fn record_rollback(&mut self, revision: u64) -> Error {
         self.is_dirty |= self.credentials.lost_revision.replace(revision) != Some(revision);
         RpcError::Refused(rollback::ROLLBACK_MESSAGE.to_owned()).into()
     }
 
     pub(super) async fn delete_raft_log(&mut self) {
         self.stop_raft().await;
-        Manager::forget(&self.resources.directory);
+        Manager::delete_log(&self.resources.directory);
         self.is_dirty |= self.credentials.lost_revision.take().is_some();
     }
 

@@ -13,7 +13,7 @@ use super::{LocalNode, NodeEvent};
 use crate::Role;
 use crate::node::rpc_handler::Admission;
 use crate::node::thread::Error;
-use crate::pki::certificate::{LIFETIME, MAX_CLOCK_SKEW, der, pem};
+use crate::pki::certificate::{LIFETIME, MAX_CLOCK_SKEW, der, to_pem};
 use crate::records::signed_set::RecordSigner;
 use crate::rpc::paths::RENEW_PATH;
 
@@ -25,31 +25,31 @@ impl LocalNode {
     /// Renews the certificate if that is due. A manager issues its own unless the CA has changed. Other
     /// hosts ask the leader, and get the result as an event.
     pub(super) fn renew_if_due(&mut self) -> Result<(), Error> {
-        let current = &self.credentials.admission;
+        let old_admission = &self.credentials.admission;
         let issuer = self.handler.manager();
         let has_other_authority = issuer.as_ref().is_some_and(|manager| {
             let state = manager.machine.state();
-            state.roster.authority().is_some_and(|ca| ca.certificate != current.authority)
+            state.roster.authority().is_some_and(|ca| ca.certificate != old_admission.authority)
         });
         let is_rotated = has_other_authority || self.member_rpc.trust.has_seen_other_authority();
         let is_renewal_paused =
             self.clock_skew_seen_at.is_some_and(|t| t.elapsed() < WRONG_CLOCK_INTERVAL);
-        let is_raft_member = self.credentials.view.keeping.contains(&current.host);
-        let has_other_role = match current.role {
+        let is_raft_member = self.credentials.view.keeping.contains(&old_admission.host);
+        let has_other_role = match old_admission.role {
             Role::Worker => self.is_manager(),
             Role::Manager => !self.is_manager() && !is_raft_member,
         };
-        let is_outdated = has_other_role || current.epoch() < self.credentials.epoch;
+        let is_outdated = has_other_role || old_admission.epoch() < self.credentials.epoch;
         if !(is_rotated || is_outdated || self.is_renewal_due() && !is_renewal_paused) {
             return Ok(());
         }
         let identity_cert = self_signed_certificate(&self.resources.identity);
-        let self_issued =
-            issuer.and_then(|manager| manager.issue(identity_cert, current.host).ok());
+        let self_issued = issuer
+            .and_then(|manager| manager.issue_admission(identity_cert, old_admission.host).ok());
         // A manager whose Raft state lags may issue itself a certificate with an outdated role or CA. Such a certificate is discarded.
-        let renewed = self_issued
-            .filter(|new| new.role == Role::Manager && new.authority == current.authority);
-        if let Some(admission) = renewed.filter(|_| is_outdated || self.is_renewal_due()) {
+        let new_admission = self_issued
+            .filter(|new| new.role == Role::Manager && new.authority == old_admission.authority);
+        if let Some(admission) = new_admission.filter(|_| is_outdated || self.is_renewal_due()) {
             return self.install_certificate(admission);
         }
         while self.tasks.renewal.try_join_next().is_some() {}
@@ -122,6 +122,6 @@ pub(crate) fn certified_key(
 /// Creates the signer of this host's records, with its cluster and identity certificates. Earlier releases read only the cluster
 /// certificate.
 pub(super) fn signer(admission: &Admission, identity: &Identity) -> Result<RecordSigner, Error> {
-    let chain = admission.certificate.clone() + &pem(self_signed_certificate(identity));
+    let chain = admission.certificate.clone() + &to_pem(self_signed_certificate(identity));
     Ok(RecordSigner::new(chain, &*identity.certified.key)?)
 }

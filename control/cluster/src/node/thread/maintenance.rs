@@ -17,7 +17,7 @@ type ResultReceiver<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
 impl Thread {
     /// Collects membership diagnostics for `heddle doctor`. Querying the other members takes up to three seconds.
     pub fn health(&self) -> oneshot::Receiver<Health> {
-        self.queue(async |event_loop, reply_to| match &event_loop.member {
+        self.queue_job(async |event_loop, reply_to| match &event_loop.local_node {
             Some(member) => {
                 let health = member.health();
                 event_loop.admin_tasks.spawn_local(async { _ = reply_to.send(health.await) });
@@ -31,14 +31,14 @@ impl Thread {
 
     /// Gets the replicated state from the leader. This host must be a manager.
     pub fn backup(&self) -> ResultReceiver<Backup> {
-        self.queue(async |event_loop, reply_to| {
+        self.queue_job(async |event_loop, reply_to| {
             event_loop.spawn_admin_task(reply_to, AdminClient::backup)
         })
     }
 
     /// Replaces the cluster's CA and join tokens. This host must be a manager.
     pub fn rotate_ca(&self) -> ResultReceiver<Rotated> {
-        self.queue(async |event_loop, reply_to| {
+        self.queue_job(async |event_loop, reply_to| {
             event_loop.spawn_admin_task(reply_to, AdminClient::rotate_authority)
         })
     }
@@ -51,7 +51,7 @@ impl Thread {
         seeds: Vec<Seed>,
         backup: Option<Backup>,
     ) -> ResultReceiver<Recovered> {
-        self.queue(async |event_loop, reply_to| {
+        self.queue_job(async |event_loop, reply_to| {
             _ = reply_to.send(event_loop.recover(info, seeds, backup).await)
         })
     }
@@ -64,20 +64,20 @@ impl EventLoop {
         seeds: Vec<Seed>,
         backup: Option<Backup>,
     ) -> Result<Recovered, MaintenanceError> {
-        let state = match (backup, &self.member) {
-            (Some(backup), _) => backup.state()?,
-            (None, Some(member)) => member.logged_state().await?,
+        let state = match (backup, &self.local_node) {
+            (Some(backup), _) => backup.parse_state()?,
+            (None, Some(member)) => member.replay_log().await?,
             (None, None) => return Err(MaintenanceError::NoLog),
         };
         self.clear_stale_grants()?;
-        let previous = self.member.as_ref();
+        let previous = self.local_node.as_ref();
         let staged =
             StagedRecovery::prepare(state, info.clone(), previous, &self.resources).await?;
         // Unreachable members are marked dead here, because a new failure detector never declares a host dead that it has not heard from.
         for host in staged.unreachable.keys() {
             self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));
         }
-        let old_credentials = match self.member.take() {
+        let old_credentials = match self.local_node.take() {
             Some(member) => Some(member.stop().await),
             None => None,
         };
@@ -89,7 +89,7 @@ impl EventLoop {
             }
             Err(error) => (old_credentials, Err(error.into())),
         };
-        credentials.into_iter().for_each(|credentials| self.resume(credentials));
+        credentials.into_iter().for_each(|credentials| self.resume_membership(credentials));
         self.set_node_info(info, seeds).await;
         self.emit_view_again();
         outcome

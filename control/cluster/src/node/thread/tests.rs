@@ -335,7 +335,7 @@ fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
     let [first] = form_cluster(18);
     let pool = Pool { base: "172.30.0.0/23".parse().unwrap(), length: 24 };
     first.execute(AdminCommand::Configure(vec![pool])).unwrap();
-    let used = || {
+    let used_counts = || {
         let Ok(AdminReply::Usage(usages)) = first.execute(AdminCommand::Usage) else {
             panic!("no usage")
         };
@@ -344,15 +344,15 @@ fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
     let Ok(Grant::Network(created)) = first.allocate(create("web")) else { panic!("no network") };
     assert!(pool.base.contains(&created.subnets[0]));
     first.allocate(publish(None, "web", &created.name)).unwrap();
-    assert_eq!(used(), [(1, 2), (1, (1 << 24) - 4096), (1, 2768), (0, 2768)]);
+    assert_eq!(used_counts(), [(1, 2), (1, (1 << 24) - 4096), (1, 2768), (0, 2768)]);
     first.allocate(create("db")).unwrap();
     assert_fails_with(first.allocate(create("more")), "172.30.0.0/23");
 }
 
 #[test]
 fn managers_grant_each_address_to_one_host() {
-    let standalone = Host::start(3).allocate(lease());
-    assert!(matches!(standalone, Err(GrantError::Unanswered(_))));
+    let standalone_result = Host::start(3).allocate(lease());
+    assert!(matches!(standalone_result, Err(GrantError::Unanswered(_))));
     let [mut first, mut second] = form_cluster(8);
     let Ok(Grant::Network(created)) = second.allocate(create("web")) else { panic!("no network") };
     let result = first.allocate(create("web"));
@@ -370,12 +370,12 @@ fn managers_grant_each_address_to_one_host() {
     let release =
         AllocRequest::Return { network: "web".to_owned(), first: peer_blocks.remove(0).first };
     second.allocate(release).unwrap();
-    let remaining = second.thread.held().slices;
-    assert_eq!(remaining.len(), 1);
+    let remaining_blocks = second.thread.held().slices;
+    assert_eq!(remaining_blocks.len(), 1);
     // Without its only manager, the cluster grants nothing.
     drop(first.thread);
     let mut second = second.restart();
-    assert_eq!(second.thread.held().slices, remaining);
+    assert_eq!(second.thread.held().slices, remaining_blocks);
     assert_fails_with(second.allocate(lease()), "cannot connect");
     second.execute(AdminCommand::Leave(true)).unwrap();
     second.wait_for_members(0);

@@ -42,9 +42,9 @@ impl SyncTransport for RpcClient {
 #[derive(Debug, Default)]
 pub(super) struct SyncSession {
     /// The peer's store version that this host has in full; `None` after an interruption or a partial response.
-    pub(super) known: Option<SetVersion>,
+    pub(super) synced_version: Option<SetVersion>,
     /// The record sets whose update was rejected, each with the rejected version if the update was a complete set.
-    pub(super) rejected: BTreeMap<RecordSetId, Option<SetVersion>>,
+    pub(super) rejected_sets: BTreeMap<RecordSetId, Option<SetVersion>>,
     processing_time: Duration,
 }
 
@@ -61,10 +61,10 @@ impl SyncSession {
             (*vni, NetworkQuery { scope: *scope, sets: BTreeMap::new() })
         };
         let mut networks: BTreeMap<_, _> = networks.iter().map(query).collect();
-        if self.known.is_none() {
+        if self.synced_version.is_none() {
             let state = replica.state.borrow();
             let stored = state.sets.iter().map(|(source, s)| (*source, Some(s.set.version)));
-            for (source, version) in stored.chain(self.rejected.clone()) {
+            for (source, version) in stored.chain(self.rejected_sets.clone()) {
                 let Some(query) = networks.get_mut(&source.vni) else { continue };
                 match version {
                     Some(version) if query.scope == RecordScope::All || source.host == host => {
@@ -74,7 +74,7 @@ impl SyncSession {
                 }
             }
         }
-        SyncRequest { known: self.known, networks, wait: None }
+        SyncRequest { known: self.synced_version, networks, wait: None }
     }
 
     /// Applies a response, and calls `on_change` at once for each host whose records have changed.
@@ -85,23 +85,23 @@ impl SyncSession {
         mut on_change: impl FnMut(HostId),
     ) {
         let mut last_source = None;
-        let bytes: usize = response.sets.iter().map(SetDelta::size).sum();
-        let parse_time = PARSE_TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
-        (self.known, self.processing_time) = (response.version, parse_time);
+        let response_bytes: usize = response.sets.iter().map(SetDelta::wire_bytes).sum();
+        let parse_time = PARSE_TIME_PER_BYTE * u32::try_from(response_bytes).unwrap_or(u32::MAX);
+        (self.synced_version, self.processing_time) = (response.version, parse_time);
         for delta in response.sets {
             let SetDelta { source, version, is_whole, .. } = delta;
             if last_source.replace(source) >= Some(source) {
                 break;
             }
             let started = Instant::now();
-            self.rejected.remove(&source);
+            self.rejected_sets.remove(&source);
             match replica.apply_delta(delta) {
                 Ok(true) => on_change(source.host),
                 Ok(false) => {}
                 Err(error) => {
                     tracing::debug!(?source, %error, "record set update rejected");
-                    self.known = None;
-                    self.rejected.insert(source, is_whole.then_some(version));
+                    self.synced_version = None;
+                    self.rejected_sets.insert(source, is_whole.then_some(version));
                     // Only `TooLarge` is attributed to the set's originating host: with any other error, the set's origin is not
                     // authenticated.
                     if matches!(error, SetError::TooLarge) {
@@ -128,7 +128,7 @@ pub(crate) async fn sync_from(
     let mut interval = anti_entropy_interval(replica.peer_count());
     loop {
         // A rejected record set is requested again at the next full version comparison, so the shortest interval is used.
-        if !session.rejected.is_empty() {
+        if !session.rejected_sets.is_empty() {
             interval = ANTI_ENTROPY_INTERVAL;
         }
         if last_comparison.elapsed() >= interval {
@@ -136,7 +136,7 @@ pub(crate) async fn sync_from(
             interval = anti_entropy_interval(replica.peer_count());
         }
         if subscriptions.has_changed().unwrap_or_default() {
-            session.known = None;
+            session.synced_version = None;
         }
         let networks = subscriptions.borrow_and_update().clone();
         let wait = Some(interval.saturating_sub(last_comparison.elapsed()));
@@ -146,12 +146,12 @@ pub(crate) async fn sync_from(
             biased;
             response = transport.sync_request(&request) => response,
             _ = subscriptions.changed() => {
-                session.known = None;
+                session.synced_version = None;
                 continue;
             }
         };
         let Some(response) = response else {
-            session.known = None;
+            session.synced_version = None;
             sleep(FAILOVER_DELAY).await;
             continue;
         };
@@ -170,7 +170,7 @@ pub(crate) async fn sync_from(
             // Nothing is sent on this channel: the consumer drops the sender once it has applied the records.
             let _ = applied.await;
         }
-        sleep(pause_after(session.processing_time)).await;
+        sleep(poll_pause(session.processing_time)).await;
     }
 }
 
@@ -183,7 +183,7 @@ fn anti_entropy_interval(peers: usize) -> Duration {
 }
 
 /// The pause after processing a response, which limits the CPU time that one peer can consume.
-fn pause_after(processing: Duration) -> Duration {
+fn poll_pause(processing: Duration) -> Duration {
     (3 * processing).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn pause_between_sync_requests_is_capped_after_a_process_stall() {
-        let pauses = [2, 20_000].map(Duration::from_millis).map(pause_after);
+        let pauses = [2, 20_000].map(Duration::from_millis).map(poll_pause);
         assert_eq!(pauses, [Duration::from_millis(6), MAX_POLL_INTERVAL]);
     }
 }

@@ -17,7 +17,7 @@ use crate::testing::{AUTHORITY, record};
 
 const FIRST: HostId = HostId(1);
 const RELAY: HostId = HostId(2);
-const LAST: HostId = HostId(3);
+const RECEIVER: HostId = HostId(3);
 const VNI: u32 = 5000;
 
 /// The store of a host in networks 0, 2 and `VNI`.
@@ -75,18 +75,18 @@ impl<'a> Link<'a> {
             assert!(round < 5, "{response:?} once more");
             self.session.apply(self.requester, response, drop).await;
         }
-        self.session.rejected.is_empty()
+        self.session.rejected_sets.is_empty()
     }
 }
 
 struct LocalTransport {
     host: HostId,
-    to: Rc<ReplicaStore>,
+    responder: Rc<ReplicaStore>,
 }
 
 impl SyncTransport for LocalTransport {
     async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>> {
-        Some(self.to.long_poll(self.host, request).await)
+        Some(self.responder.long_poll(self.host, request).await)
     }
 }
 
@@ -103,7 +103,7 @@ proptest! {
         steps in prop::collection::vec(((0..3_u32, 0..9_u8), any::<Option<u8>>(), 0..6_u8), 1..60),
     ) {
         crate::testing::run_paused(async {
-            let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+            let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
             let mut published = BTreeMap::new();
             let mut links = [Link::new(&relay, &first, Own), Link::new(&last, &relay, All)];
             for ((vni, name), last_octet, sync_choice) in steps {
@@ -118,7 +118,7 @@ proptest! {
                 let mut expected: Vec<_> = published.values().cloned().collect();
                 expected.retain(|record| record.vni != 1);
                 for link in &mut links {
-                    link.session.known.take_if(|_| sync_choice == 1);
+                    link.session.synced_version.take_if(|_| sync_choice == 1);
                     prop_assert!(link.sync().await);
                     prop_assert_eq!(&endpoints_of_first(link.requester), &expected);
                 }
@@ -131,9 +131,9 @@ proptest! {
 /// The measured cost includes the pruning of tombstones.
 #[test]
 fn cost_of_a_change_is_independent_of_the_number_of_records() {
-    let cost = |count: usize| {
+    let allocations_for = |count: usize| {
         crate::testing::run_paused(async {
-            let [first, receiver] = [FIRST, LAST].map(new_store);
+            let [first, receiver] = [FIRST, RECEIVER].map(new_store);
             let mut local_records = local_records((0..count).map(|number| record(VNI, number, 1)));
             let mut link = Link::new(&receiver, &first, Own);
             let mut change = async |item: Item, exists| {
@@ -146,9 +146,9 @@ fn cost_of_a_change_is_independent_of_the_number_of_records() {
                 first.publish(local_records.clone());
                 assert!(link.sync().await);
                 let remote = receiver.records_of(FIRST);
-                let cost = allocations() - baseline;
+                let alloc_count = allocations() - baseline;
                 assert_eq!(remote.records, local_records.records);
-                cost
+                alloc_count
             };
             let mut costs = Vec::new();
             for number in 0..=200 {
@@ -159,7 +159,7 @@ fn cost_of_a_change_is_independent_of_the_number_of_records() {
             costs.iter().skip(1).sum::<u64>() / 400
         })
     };
-    let [small_cost, large_cost] = [100, 5_000].map(cost);
+    let [small_cost, large_cost] = [100, 5_000].map(allocations_for);
     println!(
         "figure: one of 100 records goes to another host by {small_cost} allocations, of 5,000 by {large_cost}"
     );
@@ -174,7 +174,7 @@ fn tamper(delta: &mut SetDelta, before: &str, after: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn relay_cannot_tamper_with_or_replay_a_record_set() {
-    let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+    let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1), record(VNI, "b", 2)]);
     Link::new(&relay, &first, Own).sync().await;
     let response = Link::new(&last, &relay, All).round_trip().unwrap();
@@ -204,7 +204,7 @@ async fn relay_cannot_tamper_with_or_replay_a_record_set() {
 
 #[tokio::test(start_paused = true)]
 async fn corrupted_record_set_is_rejected_and_fetched_again() {
-    let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+    let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
     Link::new(&relay, &first, Own).sync().await;
     let mut link = Link::new(&last, &relay, All);
@@ -224,7 +224,7 @@ async fn corrupted_record_set_is_rejected_and_fetched_again() {
 /// A set that arrives before the managers list its host becomes active once they do.
 #[tokio::test(start_paused = true)]
 async fn records_are_valid_only_while_their_host_is_in_the_network() {
-    let [first, peer] = [FIRST, LAST].map(new_store);
+    let [first, peer] = [FIRST, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     set_peers(&peer, &[]);
     Link::new(&peer, &first, Own).sync().await;
@@ -238,7 +238,7 @@ async fn records_are_valid_only_while_their_host_is_in_the_network() {
 /// The relay has not learned that the host left the network, and still has its old records.
 #[tokio::test(start_paused = true)]
 async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
-    let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+    let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
     let mut members = NetworkMembers::default();
     let apply_membership = |members: &NetworkMembers, host, replica: &ReplicaStore| {
         replica.set_peers(Some(members.around(host)), members.stays(host));
@@ -247,7 +247,7 @@ async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
         Link::new(&relay, &first, Own).sync().await;
         Link::new(&last, &relay, All).sync().await;
     };
-    for host in [FIRST, RELAY, LAST] {
+    for host in [FIRST, RELAY, RECEIVER] {
         members.attend(host, local_records([]).networks);
     }
     publish(&first, [record(0, "stays", 1), record(VNI, "a", 2)]);
@@ -256,7 +256,7 @@ async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
     Link::new(&relay, &first, Own).sync().await;
     for networks in [[0, 2].into(), local_records([]).networks] {
         members.attend(FIRST, networks);
-        apply_membership(&members, LAST, &last);
+        apply_membership(&members, RECEIVER, &last);
         Link::new(&last, &relay, All).sync().await;
         assert_eq!(endpoints_of_first(&last), [record(0, "stays", 1)]);
     }
@@ -269,7 +269,7 @@ async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
 
 #[tokio::test(start_paused = true)]
 async fn records_of_a_network_are_pending_until_they_arrive_or_their_host_leaves() {
-    let [first, receiver] = [FIRST, LAST].map(new_store);
+    let [first, receiver] = [FIRST, RECEIVER].map(new_store);
     set_peers(&receiver, &[FIRST]);
     let mut link = Link::new(&receiver, &first, Own);
     let (mut response, mut awaited) = (link.round_trip().unwrap(), Vec::new());
@@ -284,7 +284,7 @@ async fn records_of_a_network_are_pending_until_they_arrive_or_their_host_leaves
 
 #[tokio::test(start_paused = true)]
 async fn dead_hosts_records_are_not_relayed_until_it_returns() {
-    let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+    let [first, relay, last] = [FIRST, RELAY, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     Link::new(&relay, &first, Own).sync().await;
     let mut link = Link::new(&last, &relay, All);
@@ -297,10 +297,10 @@ async fn dead_hosts_records_are_not_relayed_until_it_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn records_are_sent_only_to_hosts_in_the_network() {
-    let [first, receiver] = [FIRST, LAST].map(new_store);
+    let [first, receiver] = [FIRST, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     let mut link = Link::new(&receiver, &first, Own);
-    for (hosts, count) in [(&[RELAY][..], 0), (&[LAST, RELAY], 1)] {
+    for (hosts, count) in [(&[RELAY][..], 0), (&[RECEIVER, RELAY], 1)] {
         set_peers(&first, hosts);
         link.sync().await;
         assert_eq!(endpoints_of_first(&receiver).len(), count);
@@ -309,11 +309,11 @@ async fn records_are_sent_only_to_hosts_in_the_network() {
 
 #[tokio::test(start_paused = true)]
 async fn unchanged_records_still_sync_after_a_long_idle_period() {
-    let [first, early_peer, late_peer] = [FIRST, RELAY, LAST].map(new_store);
+    let [first, early_peer, late_peer] = [FIRST, RELAY, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1), record(VNI, "b", 2)]);
     Link::new(&early_peer, &first, Own).sync().await;
     advance(2 * INACTIVE_SET_TTL).await;
-    set_peers(&first, &[RELAY, LAST]);
+    set_peers(&first, &[RELAY, RECEIVER]);
     Link::new(&late_peer, &first, Own).sync().await;
     assert_eq!(endpoints_of_first(&late_peer).len(), 2);
     publish(&first, [record(VNI, "b", 2)]);
@@ -323,7 +323,7 @@ async fn unchanged_records_still_sync_after_a_long_idle_period() {
 
 #[tokio::test(start_paused = true)]
 async fn records_sync_after_a_host_rejoins_a_network() {
-    let [first, receiver] = [FIRST, LAST].map(new_store);
+    let [first, receiver] = [FIRST, RECEIVER].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     publish(&first, []);
     Link::new(&receiver, &first, Own).sync().await;
@@ -340,13 +340,13 @@ async fn records_sync_after_a_host_rejoins_a_network() {
 /// The subscription changes while a response is being applied.
 #[tokio::test(start_paused = true)]
 async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
-    let [first, replica] = [FIRST, LAST].map(|host| Rc::new(new_store(host)));
+    let [first, replica] = [FIRST, RECEIVER].map(|host| Rc::new(new_store(host)));
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
     let (subscribe, subscriptions) = watch::channel(Subscriptions::from([(0, Own)]));
     let (events, mut received) = unbounded_channel();
-    let transport = LocalTransport { host: LAST, to: first };
+    let transport = LocalTransport { host: RECEIVER, responder: first };
     let on_records = |_, remote| _ = events.send(remote);
-    let syncing = sync_from(FIRST, transport, &replica, subscriptions, on_records);
+    let sync_task = sync_from(FIRST, transport, &replica, subscriptions, on_records);
     let receiver = async {
         let first: RemoteRecords = received.recv().await.unwrap();
         // The consumer has not finished applying the first response yet.
@@ -355,7 +355,7 @@ async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
         received.recv().await.unwrap().records.iter().count()
     };
     let received = tokio::select! {
-        () = syncing => unreachable!("sync never ends"),
+        () = sync_task => unreachable!("sync never ends"),
         received = tokio::time::timeout(ANTI_ENTROPY_INTERVAL / 2, receiver) => received,
     };
     assert_eq!(received, Ok(2));
@@ -364,7 +364,7 @@ async fn records_of_a_newly_subscribed_network_are_requested_immediately() {
 /// The size limit is per host, over all its networks. The names consist of commas, each of which counts as the overhead of a JSON value.
 #[tokio::test(start_paused = true)]
 async fn records_per_host_are_limited_in_size() {
-    let [first, receiver] = [FIRST, LAST].map(new_store);
+    let [first, receiver] = [FIRST, RECEIVER].map(new_store);
     let long_name = |name: &str| format!("{name}{}", ",".repeat(MAX_BYTES_PER_HOST / 180));
     for (names, expected) in [
         (&[(2, "a")][..], (1, false)),

@@ -23,14 +23,14 @@ fn apply_view(node: &mut TestDaemon, services: &[ServiceDefinition]) {
     node.set_view(view);
 }
 
-fn body(backends: &[(u8, &str)]) -> Value {
+fn service_body(backends: &[(u8, &str)]) -> Value {
     let backend = |(last_octet, state): &(u8, &str)| json!({ "address": format!("10.9.0.{last_octet}"), "state": state });
     let backends: Vec<_> = backends.iter().map(backend).collect();
     json!({ "name": "web", "network": "far", "vip": "10.9.0.2", "ports": [{ "target": 80 }], "backends": backends })
 }
 
 fn swarm_service(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
-    let body = body(backends);
+    let body = service_body(backends);
     let mut service = definition(&parse(&body).unwrap(), &body);
     service.revision = revision;
     service.swarm = Some(SwarmObject::new("swarm".to_owned(), "s1".to_owned()));
@@ -41,7 +41,7 @@ fn swarm_service(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
 const EXITED: &str = "exited";
 
 /// The second host announces tasks, each with its address, service and state.
-fn announce(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
+fn announce_tasks(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
     let records = tasks.iter().flat_map(|(last_octet, service, state)| {
         let (vni, name, address) =
             (5000, format!("task-{last_octet}"), format!("10.9.0.{last_octet}"));
@@ -55,7 +55,7 @@ fn announce(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
 }
 
 fn backends(node: &TestDaemon) -> Vec<String> {
-    let backends = node.applied().services["web"].spec.backends.iter();
+    let backends = node.model().services["web"].spec.backends.iter();
     backends.map(|backend| format!("{} {}", backend.place, backend.state.name())).collect()
 }
 
@@ -71,7 +71,7 @@ fn swarm_backends_combine_task_readiness_with_the_managers_drain_state() {
         (24, "s1", "ready"),
         (25, "s1", "starting"),
     ];
-    announce(&mut node, &tasks);
+    announce_tasks(&mut node, &tasks);
     let local_tasks = json!([{ "endpoint": "own", "service": "s1", "state": "ready" }]);
     node.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
     let expected = ["9 active", "20 draining", "21 draining", "23 active", "24 active"];
@@ -82,10 +82,10 @@ fn swarm_backends_combine_task_readiness_with_the_managers_drain_state() {
 fn outdated_service_definition_does_not_make_an_exited_task_a_backend() {
     let mut node = TestDaemon::new(OVERLAY);
     apply_view(&mut node, &[swarm_service(1, &[(20, "active")])]);
-    announce(&mut node, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
+    announce_tasks(&mut node, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
     assert_eq!(backends(&node), ["10.9.0.20 draining", "10.9.0.21 active"]);
     // Docker Engine removes a container's endpoint only some time after the container has exited.
-    announce(&mut node, &[(20, "s1", EXITED), (21, "s1", "ready")]);
+    announce_tasks(&mut node, &[(20, "s1", EXITED), (21, "s1", "ready")]);
     assert_eq!(backends(&node), ["10.9.0.21 active"]);
 }
 
@@ -93,19 +93,19 @@ fn outdated_service_definition_does_not_make_an_exited_task_a_backend() {
 fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
     let mut node = TestDaemon::new(OVERLAY);
     apply_view(&mut node, &[swarm_service(1, &[])]);
-    announce(&mut node, &[(20, "s1", "ready"), (21, "other", "ready")]);
-    let remotes = |node: &TestDaemon| node.applied().remotes.len();
+    announce_tasks(&mut node, &[(20, "s1", "ready"), (21, "other", "ready")]);
+    let remotes = |node: &TestDaemon| node.model().remotes.len();
     for (liveness, count, weight) in
         [(Liveness::Dead, 1, 0), (Liveness::Alive, 2, 1), (Liveness::Dead, 1, 0)]
     {
         node.set_liveness(2, liveness);
-        let model = node.applied();
+        let model = node.model();
         let (.., actual_weight) = model.weighted_backends(&model.services["web"]).next().unwrap();
         assert_eq!((remotes(&node), actual_weight), (count, weight));
     }
     node.daemon.cluster.expire_grace(&node.daemon.local, Instant::now() + GRACE_PERIOD);
     node.avoid_unreachable(Duration::ZERO);
-    let model = node.applied();
+    let model = node.model();
     let weights = model.weighted_backends(&model.services["web"]).map(|(.., weight)| weight);
     assert_eq!(weights.collect::<Vec<_>>(), [0], "until the remote is removed");
     node.daemon.cluster.apply_records(&mut node.daemon.local);
@@ -130,13 +130,13 @@ fn new_task_does_not_inherit_draining_from_reused_address() {
 fn service_stays_applied_and_advertised_when_the_cluster_takes_ownership() {
     let mut node = TestDaemon::new(OVERLAY);
     apply_view(&mut node, &[]);
-    node.add(Kind::Service, body(&[(9, "active")]));
+    node.add(Kind::Service, service_body(&[(9, "active")]));
     let Some(CatalogChange::PutService { service, .. }) = node.daemon.service_handover("web")
     else {
         panic!("the service was not handed over");
     };
     let is_advertised = |node: &TestDaemon| {
-        let records = &node.daemon.cluster.state.published.as_ref().unwrap().current.records;
+        let records = &node.daemon.cluster.state.published.as_ref().unwrap().snapshot.records;
         records.iter().any(|record| matches!(record, Item::Service(_)))
     };
     apply_view(&mut node, &[service]);
@@ -157,7 +157,7 @@ fn swarm_service_sync_never_overwrites_newer_revisions_or_another_swarms_service
         let result = node.daemon.swarm_changes(&from_value(submission).unwrap());
         (result.changes.len(), result.is_stale)
     };
-    let web = |backends| json!({ "web": { "id": "s1", "spec": body(backends) } });
+    let web = |backends| json!({ "web": { "id": "s1", "spec": service_body(backends) } });
     for services in [json!({}), web(&[(20, "active")])] {
         assert_eq!(submit("swarm", 6, &services), (0, true));
         assert_eq!(submit("swarm", 7, &services), (1, false));

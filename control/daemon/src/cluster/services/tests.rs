@@ -12,7 +12,7 @@ use pipelines::tables::Tables;
 use pipelines::tables::services::Backend;
 use proptest::prelude::*;
 use switch::compile::compile_all;
-use switch::compile::testing::{SEED, print_tables};
+use switch::compile::testing::{SEED, format_tables};
 
 use super::*;
 use crate::cluster::hosts::{GRACE_PERIOD, SUSPICION_DELAY};
@@ -50,9 +50,9 @@ fn replicate(node: &mut TestDaemon, number: u64, origin: &TestDaemon) {
 /// A host's published records, checked against records derived from scratch.
 fn published_records(node: &TestDaemon) -> &Records {
     let mut from_scratch = PublishedRecords::default();
-    from_scratch.update(node.applied(), &Default::default(), Default::default());
-    let current = &node.daemon.cluster.state.published.as_ref().unwrap().current;
-    assert_eq!(*current, from_scratch.current);
+    from_scratch.update(node.model(), &Default::default(), Default::default());
+    let current = &node.daemon.cluster.state.published.as_ref().unwrap().snapshot;
+    assert_eq!(*current, from_scratch.snapshot);
     &current.records
 }
 
@@ -84,7 +84,7 @@ fn services(node: &TestDaemon) -> Vec<String> {
     let host = |service: &Service| service.spec.host.clone().unwrap_or("here".to_owned());
     let describe =
         |service: &Service| format!("{} {} {}", service.spec.name, host(service), service.vips[0]);
-    node.applied().services.values().map(|service| describe(service)).collect()
+    node.model().services.values().map(|service| describe(service)).collect()
 }
 
 /// The weight and address of each backend of a host's only service.
@@ -95,8 +95,8 @@ fn backends(node: &TestDaemon) -> Vec<String> {
 }
 
 /// Why a service of another host is not applied.
-fn exclusion(node: &TestDaemon, service: &str, host: u8) -> String {
-    node.daemon.cluster.services.excluded[&format!("service `{service}` of host `host-{host}`")]
+fn exclusion_reason(node: &TestDaemon, service: &str, host: u8) -> String {
+    node.daemon.cluster.services.exclusions[&format!("service `{service}` of host `host-{host}`")]
         .clone()
 }
 
@@ -109,7 +109,7 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
         "health": { "check": "tcp" },
     });
     first.add(Kind::Service, service.clone());
-    let vip = first.applied().services["frontend"].vips[0];
+    let vip = first.model().services["frontend"].vips[0];
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
     assert_eq!(services(&second), [format!("frontend host-1 {vip}")]);
@@ -147,7 +147,7 @@ fn hot_restart_keeps_remote_services_unless_the_config_file_conflicts() {
     let ports = json!([{ "target": 80, "published": 8080 }]);
     first.add(Kind::Service, json!({ "name": "frontend", "network": "far", "ports": ports }));
     replicate(&mut second, 1, &first);
-    let remotes = |node: &TestDaemon| node.applied().remotes.len();
+    let remotes = |node: &TestDaemon| node.model().remotes.len();
     let mut restarted = second.after_hot_restart(&file(2));
     for _ in 0..2 {
         assert_eq!((services(&restarted), remotes(&restarted)), (services(&second), 1));
@@ -201,7 +201,7 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     assert_eq!(report_health(&mut second, "web-2", false), 1, "others are told at once");
     replicate(&mut first, 2, &second);
     assert_eq!([backends(&first), backends(&second)], [["1 10.9.0.10"]; 2]);
-    let (service, web_2) = (&first.applied().services["frontend"], BackendTarget::named("web-2"));
+    let (service, web_2) = (&first.model().services["frontend"], BackendTarget::named("web-2"));
     let health =
         first.daemon.switch().backend_health(service, &web_2, service.standings[1]).unwrap();
     assert_eq!(health.to_string(), "down (reported by host-2)");
@@ -303,7 +303,7 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
             advertise(&mut node, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
         }
         assert_eq!(services(&node), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
-        let excluded: Vec<_> = node.daemon.cluster.services.excluded.iter().collect();
+        let excluded: Vec<_> = node.daemon.cluster.services.exclusions.iter().collect();
         let [(db, _), (service, cause)] = &excluded[..] else { panic!("{excluded:?}") };
         assert_eq!(*db, "service `db` of host `host-3`");
         assert_eq!(*service, "service `frontend` of host `host-3`");
@@ -311,7 +311,7 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
         // The excluded service replaces the withdrawn one.
         advertise(&mut node, 2, &[]);
         assert_eq!(services(&node), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
-        assert!(node.daemon.cluster.services.excluded.is_empty());
+        assert!(node.daemon.cluster.services.exclusions.is_empty());
     }
     let mut node = host(1);
     advertise(&mut node, 2, &[frontend(200), body("db", 201, 8081)]);
@@ -319,7 +319,7 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     let bodies = [frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)];
     advertise(&mut node, 3, &bodies);
     assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
-    let cause = |name| exclusion(&node, name, 3);
+    let cause = |name| exclusion_reason(&node, name, 3);
     let used_by_db =
         |resource| format!("its {resource} is already used by service `db` of host `host-2`");
     assert_eq!(cause("a"), used_by_db("address 10.9.0.201"));
@@ -334,7 +334,7 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
     assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
     node.daemon.fit_in();
-    let cause = exclusion(&node, "frontend", 2);
+    let cause = exclusion_reason(&node, "frontend", 2);
     assert_eq!(cause, "its name is already used by service `frontend` of host `host-1`");
     node.configure(objects);
     node.daemon.reload().unwrap();
@@ -366,10 +366,10 @@ fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
         advertise(&mut node, 2, &[invalid, newer_body.clone()]);
         assert_eq!(services(&node), ["newer host-2 10.9.0.200"]);
     }
-    let excess: Vec<_> =
+    let excess_bodies: Vec<_> =
         (0..=MAX_SERVICES_PER_HOST).map(|number| body(&format!("s{number}"), 201, 81)).collect();
-    advertise(&mut node, 2, &excess);
-    let excluded = &node.daemon.cluster.services.excluded;
+    advertise(&mut node, 2, &excess_bodies);
+    let excluded = &node.daemon.cluster.services.exclusions;
     assert_eq!(excluded["service `…` of host `host-2`"], "the host has more than 10000 services");
     // Services beyond the limit are not examined.
     assert_eq!((services(&node).len(), excluded.len()), (1, MAX_SERVICES_PER_HOST));
@@ -395,14 +395,14 @@ fn remote_port_range_excludes_overlapping_services() {
     advertise(&mut node, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), newer_body]);
     assert_eq!(services(&node), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
     let cause = "its published port tcp 8090 is already used by service `range` of host `host-2`";
-    assert_eq!(exclusion(&node, "inside", 3), cause);
+    assert_eq!(exclusion_reason(&node, "inside", 3), cause);
 }
 
 #[test]
 fn many_remote_services_are_added_and_removed_at_once() {
     let mut node = host(1);
     node.add(Kind::Endpoint, memory_endpoint("far", "x"));
-    let allocated = node.applied().endpoints["x"].addresses[0].addr();
+    let allocated = node.model().endpoints["x"].addresses[0].addr();
     let services_with = |extra: Value| {
         let bodies = (0..67)
             .map(|number| body(&format!("s{number}"), 100 + number, 8000 + u16::from(number)));
@@ -417,7 +417,7 @@ fn many_remote_services_are_added_and_removed_at_once() {
         conflicting["vip"] = json!(address);
         advertise(&mut node, 2, &services_with(conflicting.clone()));
         assert_eq!(services(&node).len(), 67);
-        let reason = exclusion(&node, "taken", 2);
+        let reason = exclusion_reason(&node, "taken", 2);
         assert!(reason.contains(owner), "{reason}");
         advertise(&mut node, 2, &[]);
         assert!(services(&node).is_empty());
@@ -430,7 +430,7 @@ fn host_with_large_subnet() -> TestDaemon {
 
 /// The printed tables without multicast snooping state, which is not in the model.
 fn table_rows(tables: &Tables) -> Vec<String> {
-    let text = print_tables(tables);
+    let text = format_tables(tables);
     text.lines().filter(|line| !line.contains("Snooping")).map(str::to_owned).collect()
 }
 
@@ -495,11 +495,11 @@ proptest! {
             // Records are applied again, because removals may have resolved conflicts.
             (0..2).for_each(|_| node.daemon.cluster.apply_records(&mut node.daemon.local));
             published_records(&node);
-            let old_model = node.applied().clone();
+            let old_model = node.model().clone();
             node.resync();
-            prop_assert_eq!(Model::diff(&old_model, node.applied()), []);
+            prop_assert_eq!(Model::diff(&old_model, node.model()), []);
             let switch = node.daemon.switch();
-            let compiled = compile_all(node.applied(), switch.ways(), SEED);
+            let compiled = compile_all(node.model(), switch.ways(), SEED);
             prop_assert_eq!(table_rows(&switch.plane.tables()), table_rows(&compiled));
         }
     }
@@ -538,16 +538,16 @@ fn allocation_counts(count: u16) -> [u64; 4] {
             records.put(item);
             let tables = node.daemon.switch().plane.tables();
             let cost = cost(&mut || node.daemon.follow_cluster([records_event(2, &records)]));
-            assert_ne!(print_tables(&node.daemon.switch().plane.tables()), print_tables(&tables));
+            assert_ne!(format_tables(&node.daemon.switch().plane.tables()), format_tables(&tables));
             cost
         });
     let mut published = PublishedRecords::default();
-    published.update(node.applied(), &Default::default(), Default::default());
+    published.update(node.model(), &Default::default(), Default::default());
     node.add(Kind::Endpoint, memory_endpoint("far", "new"));
-    let record = cost(&mut || {
-        assert!(published.update(node.applied(), &Default::default(), Default::default()))
+    let publish_cost = cost(&mut || {
+        assert!(published.update(node.model(), &Default::default(), Default::default()))
     });
-    [remote, backend, service, record]
+    [remote, backend, service, publish_cost]
 }
 
 #[test]
@@ -571,8 +571,8 @@ fn batch_of_remote_endpoints_causes_one_table_update() {
     service["backends"] = backends.into();
     advertise(&mut node, 3, &[service]);
     node.set_records(2, endpoints(0..5));
-    let changes = |node: &TestDaemon| node.daemon.switch().plane.tables().served;
-    let old_count = changes(&node);
+    let table_changes = |node: &TestDaemon| node.daemon.switch().plane.tables().served;
+    let old_count = table_changes(&node);
     node.set_records(2, endpoints(5..12));
-    assert_eq!((self::backends(&node).len(), changes(&node)), (7, old_count + 1));
+    assert_eq!((self::backends(&node).len(), table_changes(&node)), (7, old_count + 1));
 }

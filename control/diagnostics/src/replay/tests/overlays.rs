@@ -37,16 +37,16 @@ fn vxlan(from: [u8; 4], inner: &[u8]) -> Vec<u8> {
 
 #[test]
 fn overlay_frames_enter_and_leave_by_the_underlay_capture() {
-    let outbound = udp(W1, W2, [10, 0, 9, 11], [10, 0, 9, 12]);
-    let inbound = udp(W2, W1, [10, 0, 9, 12], [10, 0, 9, 11]);
+    let outbound = udp(W1_MAC, W2_MAC, [10, 0, 9, 11], [10, 0, 9, 12]);
+    let inbound = udp(W2_MAC, W1_MAC, [10, 0, 9, 12], [10, 0, 9, 11]);
     let frames_in = [
         ("w1", 0, outbound.clone()),
-        ("w1", 1, arp_request(W1, [10, 0, 9, 11], [10, 0, 9, 12])),
+        ("w1", 1, arp_request(W1_MAC, [10, 0, 9, 11], [10, 0, 9, 12])),
         ("eth0", 2, vxlan([192, 0, 2, 12], &inbound)),
         ("eth0", 3, vxlan([192, 0, 2, 13], &inbound)),
     ];
-    let config = CONFIG.to_owned() + &memory_port("web", "w1", W1, &["10.0.9.11"]);
-    let replay = Replay::with(&config, &frames_in);
+    let config = CONFIG.to_owned() + &memory_port("web", "w1", W1_MAC, &["10.0.9.11"]);
+    let replay = Replay::with_config(&config, &frames_in);
     let outcomes: [Expected; 4] = [
         ("w1", 0, "forward", None, &["host-b"]),
         ("w1", 1, "reply", None, &["w1"]),

@@ -140,7 +140,7 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
         memory_port("lan10", "a", A, &["10.0.10.2"]),
         memory_port("lan10", "b", [2, 0, 0, 0, 0x10, 3], &["10.0.10.3"]),
     ];
-    let replay = Replay::with(&(ports.concat() + CONFIG), &frames_in);
+    let replay = Replay::with_config(&(ports.concat() + CONFIG), &frames_in);
     let (summary, lines) = replay.run();
     assert_outcomes(&frames_in, &outcomes, &lines);
     assert_eq!(summary.ports.values().find(|port| port.name == "eth1").unwrap().frames_in, 10);

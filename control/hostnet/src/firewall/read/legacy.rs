@@ -14,11 +14,11 @@ use super::xtables;
 
 /// Reads the legacy tables that can drop packets.
 pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
-    tables_among(&TABLES[1..])
+    read_tables(&TABLES[1..])
 }
 
 /// Reads the tables among `candidates` that exist. Listing an absent one would create it and load its module.
-pub(super) fn tables_among(candidates: &[(&str, i32)]) -> Result<Vec<Table>, ProgramError> {
+pub(super) fn read_tables(candidates: &[(&str, i32)]) -> Result<Vec<Table>, ProgramError> {
     let mut tables = Vec::new();
     for version in [Version::V4, Version::V6] {
         let file = format!("/proc/thread-self/net/{}_tables_names", version.select("ip", "ip6"));
@@ -26,8 +26,8 @@ pub(super) fn tables_among(candidates: &[(&str, i32)]) -> Result<Vec<Table>, Pro
         for &table in candidates.iter().filter(|(name, _)| names.lines().any(|line| line == *name))
         {
             // Unlike `iptables -S`, this takes no xtables lock, so it never fails another program.
-            let save = Program::iptables(Backend::Legacy, version, "-save")?;
-            tables.push(parse(&save.run(&["-t", table.0])?, version, table));
+            let save_program = Program::iptables(Backend::Legacy, version, "-save")?;
+            tables.push(parse(&save_program.run(&["-t", table.0])?, version, table));
         }
     }
     Ok(tables)
@@ -40,7 +40,7 @@ pub(super) const TABLES: [(&str, i32); 5] =
 fn parse(text: &str, version: Version, (table, priority): (&str, i32)) -> Table {
     let mut chains = BTreeMap::new();
     for line in text.lines() {
-        match words(line).as_slice() {
+        match split_words(line).as_slice() {
             [name, policy, ..] if name.starts_with(':') => {
                 let hook = match &name[1..] {
                     "PREROUTING" => Some(Hook::Prerouting as u32),
@@ -66,7 +66,7 @@ fn parse(text: &str, version: Version, (table, priority): (&str, i32)) -> Table 
 }
 
 /// Splits a line at spaces outside double quotes.
-fn words(line: &str) -> Vec<String> {
+fn split_words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut is_quoted) = (Vec::new(), String::new(), false);
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
@@ -91,12 +91,12 @@ fn parse_rule(options: &[String], version: Version, chains: &BTreeMap<String, Ch
         let value = words.next_if(is_value).unwrap_or_default();
         match option {
             // The options after `-j` belong to the target, so they are ignored.
-            "-j" => return Rule { action: target(value, chains), ..rule },
+            "-j" => return Rule { action: target_action(value, chains), ..rule },
             "-g" => return Rule { action: Action::Goto(value.to_owned()), ..rule },
             "--comment" => rule.comment = Some(value.to_owned()),
             "--tcp-flags" => {
                 let [mask, set] = [value, words.next().unwrap_or_default()].map(tcp_flags);
-                let field = Field::Transport(packet::TCP_FLAGS, 1);
+                let field = Field::Transport(packet::TCP_FLAGS_OFFSET, 1);
                 rule.conditions
                     .push(Condition::masked(field, vec![mask], vec![set]).negated_if(negated));
             }
@@ -117,13 +117,13 @@ fn parse_rule(options: &[String], version: Version, chains: &BTreeMap<String, Ch
     rule
 }
 
-fn target(name: &str, chains: &BTreeMap<String, Chain>) -> Action {
+fn target_action(name: &str, chains: &BTreeMap<String, Chain>) -> Action {
     match name {
         "ACCEPT" => Action::Accept,
         "DROP" => Action::Drop,
         "RETURN" => Action::Return,
         _ if chains.contains_key(name) => Action::Jump(name.to_owned()),
-        _ => xtables::target(name),
+        _ => xtables::target_action(name),
     }
 }
 
@@ -131,8 +131,8 @@ fn parse_condition(option: &str, value: &str, version: Version) -> Option<Condit
     Some(match option {
         "-i" => Condition::device(Field::InputName, value),
         "-o" => Condition::device(Field::OutputName, value),
-        "-s" => prefix(version.select(12, 8), value.parse().ok()?),
-        "-d" => prefix(version.select(16, 24), value.parse().ok()?),
+        "-s" => prefix_match(version.select(12, 8), value.parse().ok()?),
+        "-d" => prefix_match(version.select(16, 24), value.parse().ok()?),
         "-p" => Condition::equals(Field::Protocol, vec![protocol_number(value)?]),
         "--sport" | "--sports" => Condition::ports(0, port_ranges(value)?),
         "--dport" | "--dports" => Condition::ports(2, port_ranges(value)?),
@@ -148,7 +148,7 @@ fn parse_condition(option: &str, value: &str, version: Version) -> Option<Condit
     })
 }
 
-fn prefix(offset: usize, prefix: IpNet) -> Condition {
+fn prefix_match(offset: usize, prefix: IpNet) -> Condition {
     let mask = octets(prefix.netmask());
     Condition::masked(Field::Network(offset, mask.len()), mask, octets(prefix.network()))
 }
@@ -195,8 +195,8 @@ fn state_bit(name: &str) -> u32 {
 
 fn route_type_bit(name: &str) -> u16 {
     match name {
-        "UNICAST" => 1 << packet::UNICAST,
-        "LOCAL" => 1 << packet::LOCAL,
+        "UNICAST" => 1 << packet::RTN_UNICAST,
+        "LOCAL" => 1 << packet::RTN_LOCAL,
         _ => 0,
     }
 }

@@ -16,7 +16,7 @@ pub(super) use nft::tables as nft_tables;
 /// Reads all foreign tables, including those that cannot drop received or forwarded packets, such as `nat`.
 pub(super) fn all_tables(device: &str) -> Result<Ruleset, Error> {
     let mut tables = nft::tables_matching(&mut Nftables::open()?, device, |_| true)?;
-    tables.extend(legacy::tables_among(&legacy::TABLES)?);
+    tables.extend(legacy::read_tables(&legacy::TABLES)?);
     Ok(Ruleset { tables })
 }
 

@@ -58,8 +58,8 @@ pub(super) fn tables_matching(
         let id = &entry.chain;
         let Some(table) = tables.get_mut(&(id.family, id.table.clone())) else { continue };
         let Some(chain) = table.chains.get_mut(&id.name) else { continue };
-        let line = chain.rules.last().map_or(1, |rule| rule.number + 1);
-        chain.rules.extend(decode(&entry, table.iptables.map_or(entry.handle, |_| line)));
+        let line_number = chain.rules.last().map_or(1, |rule| rule.number + 1);
+        chain.rules.extend(decode(&entry, table.iptables.map_or(entry.handle, |_| line_number)));
     }
     Ok(tables.into_values().collect())
 }
@@ -87,7 +87,7 @@ fn decode(entry: &ListedRule, number: u64) -> Vec<Rule> {
         match expression.name.as_str() {
             name @ ("meta" | "ct" | "payload" | "fib") => {
                 let load = |(register, field)| LoadedRegister { register, field, mask: Vec::new() };
-                loaded = attrs.number(1).zip(field(name, attrs)).map(load);
+                loaded = attrs.number(1).zip(loaded_field(name, attrs)).map(load);
             }
             "bitwise" => loaded = loaded.and_then(|loaded| bitwise(loaded, attrs)),
             "cmp" => rule.conditions.push(condition(&loaded, attrs.number(1), comparison(attrs))),
@@ -109,7 +109,7 @@ fn decode(entry: &ListedRule, number: u64) -> Vec<Rule> {
             "nat" | "masq" | "redir" => rule.action = Action::Translate,
             "queue" | "synproxy" => rule.action = Action::Unknown,
             "match" => xtables::add_match(&mut rule, attrs),
-            "target" => rule.action = xtables::target(&attrs.text(1).unwrap_or_default()),
+            "target" => rule.action = xtables::target_action(&attrs.text(1).unwrap_or_default()),
             "counter" | "log" | "flow_offload" | "last" => {}
             "immediate" | "byteorder" | "exthdr" | "rt" => loaded = None,
             _ => {
@@ -121,7 +121,7 @@ fn decode(entry: &ListedRule, number: u64) -> Vec<Rule> {
     vec![rule]
 }
 
-fn field(expression: &str, attrs: Attributes<'_>) -> Option<Field> {
+fn loaded_field(expression: &str, attrs: Attributes<'_>) -> Option<Field> {
     let size = |kind| usize::try_from(attrs.number(kind)?).ok();
     Some(match (expression, attrs.number(2)?) {
         ("meta", 1) => Field::EtherType,
@@ -148,8 +148,8 @@ fn field(expression: &str, attrs: Attributes<'_>) -> Option<Field> {
 fn bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<LoadedRegister> {
     let is_simple_mask = attrs.number(1) == Some(loaded.register)
         && loaded.mask.is_empty()
-        && value(attrs, 5)?.iter().all(|byte| *byte == 0);
-    let (register, mask) = (attrs.number(2)?, value(attrs, 4)?);
+        && data_value(attrs, 5)?.iter().all(|byte| *byte == 0);
+    let (register, mask) = (attrs.number(2)?, data_value(attrs, 4)?);
     is_simple_mask.then_some(LoadedRegister { register, mask, ..loaded })
 }
 
@@ -170,7 +170,7 @@ fn condition(
 }
 
 fn comparison(attrs: Attributes<'_>) -> Option<Values> {
-    let value = value(attrs, 3)?;
+    let value = data_value(attrs, 3)?;
     let (lowest, highest) = (vec![0; value.len()], vec![u8::MAX; value.len()]);
     // `enum nft_cmp_ops`: ==, !=, <, <=, >, >=.
     Some(match attrs.number(2)? {
@@ -182,7 +182,7 @@ fn comparison(attrs: Attributes<'_>) -> Option<Values> {
 }
 
 fn range(attrs: Attributes<'_>) -> Option<Values> {
-    Some((vec![value(attrs, 3)?..=value(attrs, 4)?], attrs.number(2)? == 1))
+    Some((vec![data_value(attrs, 3)?..=data_value(attrs, 4)?], attrs.number(2)? == 1))
 }
 
 fn verdict_map(
@@ -215,7 +215,7 @@ fn verdict(attrs: Attributes<'_>) -> Action {
 }
 
 /// Decodes the `NFTA_DATA_VALUE` inside an attribute.
-fn value(attrs: Attributes<'_>, kind: u16) -> Option<Vec<u8>> {
+fn data_value(attrs: Attributes<'_>, kind: u16) -> Option<Vec<u8>> {
     attrs.nested(kind).bytes(1).map(<[u8]>::to_vec)
 }
 

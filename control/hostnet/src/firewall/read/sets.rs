@@ -17,17 +17,17 @@ pub(super) struct Element {
 pub(super) fn elements(chain: &ChainId, set: &str) -> Option<Vec<Element>> {
     let raw_elements = Nftables::open().ok()?.set_elements(chain, set, MAX_ELEMENTS).ok()??;
     let mut bounds: Vec<_> =
-        raw_elements.iter().map(|bytes| bound(Attributes(bytes))).collect::<Option<_>>()?;
+        raw_elements.iter().map(|bytes| parse_bound(Attributes(bytes))).collect::<Option<_>>()?;
     let is_interval_set = bounds.iter().any(|bound| !bound.is_start);
     // Where two intervals are adjacent, the end of the first sorts before the start of the second.
     bounds.sort();
     let element = |(index, bound): (usize, &Bound)| {
-        let last = match bounds.get(index + 1) {
+        let last_key = match bounds.get(index + 1) {
             _ if !is_interval_set => bound.key.clone(),
-            Some(end) => predecessor(end.key.clone()),
+            Some(end) => decrement(end.key.clone()),
             None => vec![u8::MAX; bound.key.len()],
         };
-        Element { keys: bound.key.clone()..=last, data: bound.data.clone() }
+        Element { keys: bound.key.clone()..=last_key, data: bound.data.clone() }
     };
     Some(bounds.iter().enumerate().filter(|(_, bound)| bound.is_start).map(element).collect())
 }
@@ -40,7 +40,7 @@ struct Bound {
     data: Vec<u8>,
 }
 
-fn bound(element: Attributes<'_>) -> Option<Bound> {
+fn parse_bound(element: Attributes<'_>) -> Option<Bound> {
     Some(Bound {
         key: element.nested(1).bytes(1)?.to_vec(),
         is_start: element.number(3).is_none_or(|flags| flags & INTERVAL_END_FLAG == 0),
@@ -49,7 +49,7 @@ fn bound(element: Attributes<'_>) -> Option<Bound> {
 }
 
 /// Subtracts one from a big-endian number.
-fn predecessor(mut key: Vec<u8>) -> Vec<u8> {
+fn decrement(mut key: Vec<u8>) -> Vec<u8> {
     for byte in key.iter_mut().rev() {
         *byte = byte.wrapping_sub(1);
         if *byte != u8::MAX {

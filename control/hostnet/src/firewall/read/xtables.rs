@@ -3,7 +3,7 @@
 
 use netdev::netlink::nftables::Attributes;
 
-use super::super::packet::{Field, LOCAL, TCP_FLAGS, UNICAST};
+use super::super::packet::{Field, RTN_LOCAL, RTN_UNICAST, TCP_FLAGS_OFFSET};
 use super::super::ruleset::{Action, Condition, Rule};
 
 /// Adds the conditions of a `match` expression to a rule.
@@ -18,7 +18,7 @@ pub(super) fn add_match(rule: &mut Rule, attrs: Attributes<'_>) {
 }
 
 /// The action of a target extension.
-pub(super) fn target(name: &str) -> Action {
+pub(super) fn target_action(name: &str) -> Action {
     match name {
         "REJECT" | "TARPIT" => Action::Drop,
         "NFQUEUE" | "QUEUE" | "SYNPROXY" => Action::Unknown,
@@ -28,9 +28,9 @@ pub(super) fn target(name: &str) -> Action {
 
 /// A condition on the destination's route type. Bit `n` of `types` selects the `RTN_*` type with number `n`.
 pub(super) fn destination_type(types: u16) -> Condition {
-    let route_types = [UNICAST, LOCAL].into_iter().filter(|kind| types & 1 << kind != 0);
+    let route_types = [RTN_UNICAST, RTN_LOCAL].into_iter().filter(|kind| types & 1 << kind != 0);
     let ranges = route_types.map(|kind| kind.to_ne_bytes().to_vec()..=kind.to_ne_bytes().to_vec());
-    Condition::within(Field::DestinationType, ranges.collect())
+    Condition::in_ranges(Field::DestinationType, ranges.collect())
 }
 
 /// The ICMP type is `kind`, where 255 matches all types.
@@ -61,8 +61,8 @@ impl MatchData<'_> {
 
 fn conditions(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Condition>> {
     let condition = match (name, revision) {
-        ("tcp", 0) => return tcp(info),
-        ("udp", 0) => return ports(info, info.u8_at(8)?),
+        ("tcp", 0) => return tcp_conditions(info),
+        ("udp", 0) => return port_conditions(info, info.u8_at(8)?),
         ("multiport", 1) => multiport(info)?,
         ("state", 0) => Condition::any_bit(Field::State, info.u32_at(0)?),
         ("conntrack", 2 | 3) => conntrack(info)?,
@@ -81,25 +81,25 @@ fn conditions(name: &str, revision: u32, info: MatchData<'_>) -> Option<Vec<Cond
 }
 
 /// `struct xt_tcp`.
-fn tcp(info: MatchData<'_>) -> Option<Vec<Condition>> {
+fn tcp_conditions(info: MatchData<'_>) -> Option<Vec<Condition>> {
     let (option, mask, flags, invert_flags) =
         (info.u8_at(8)?, info.u8_at(9)?, info.u8_at(10)?, info.u8_at(11)?);
-    let flags = Condition::masked(Field::Transport(TCP_FLAGS, 1), vec![mask], vec![flags]);
-    let mut conditions = ports(info, invert_flags)?;
+    let flags = Condition::masked(Field::Transport(TCP_FLAGS_OFFSET, 1), vec![mask], vec![flags]);
+    let mut conditions = port_conditions(info, invert_flags)?;
     conditions.push(flags.negated_if(invert_flags & 4 != 0));
     (option == 0).then_some(conditions)
 }
 
 /// The source and destination port ranges at the start of `struct xt_tcp` and `struct xt_udp`.
-fn ports(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Condition>> {
-    let side = |offset: usize, bit: u8| {
+fn port_conditions(info: MatchData<'_>, invert_flags: u8) -> Option<Vec<Condition>> {
+    let port_condition = |offset: usize, bit: u8| {
         let condition = match (info.u16_at(2 * offset)?, info.u16_at(2 * offset + 2)?) {
             (0, u16::MAX) => Condition::Constant(true),
             range => Condition::ports(offset, [range]),
         };
         Some(condition.negated_if(invert_flags & bit != 0))
     };
-    Some(vec![side(0, 1)?, side(2, 2)?])
+    Some(vec![port_condition(0, 1)?, port_condition(2, 2)?])
 }
 
 /// Decodes `struct xt_multiport_v1`: direction, port count, 15 ports, 15 flags that mark the start of a range, invert flag.

@@ -15,8 +15,8 @@ fn volume_limits_trigger_rekeying_and_then_remove_the_sas() {
         let [Action::Connect { conn, .. }] = test.report(soft_limit)[..] else { panic!("idle") };
         test.keyring.handle_event(conn, Event::Closed(KeyExchangeError::Broken), test.now);
         assert_eq!(describe(&test.report(soft_limit)), ["close"], "the retry has a backoff");
-        let three_quarters = usage(hard_limit.packets / 4 * 3, hard_limit.bytes / 4 * 3);
-        assert_eq!(describe(&test.report(three_quarters)), ["alarm"]);
+        let near_limit = usage(hard_limit.packets / 4 * 3, hard_limit.bytes / 4 * 3);
+        assert_eq!(describe(&test.report(near_limit)), ["alarm"]);
         let removals = ["remove Outbound 0 2000", "remove Outbound 1 2001"];
         assert_eq!(describe(&test.report(hard_limit)), removals);
         let Status { sending, failure, .. } = test.status();

@@ -33,7 +33,7 @@ enum Step {
 
 struct World {
     now: Duration,
-    random: u64,
+    rng_state: u64,
     hosts: [Node; 2],
     connections: Vec<Connection>,
     max_latency_ms: u64,
@@ -42,7 +42,7 @@ struct World {
     /// For each inbound SA, how often its host had restarted when it installed the SA.
     installed_in_boot: HashMap<(usize, Spi, Key), u32>,
     packets: VecDeque<Packet>,
-    next_packets: Duration,
+    next_send_time: Duration,
 }
 
 struct Node {
@@ -89,7 +89,7 @@ impl World {
         let hosts = [0, 1].map(|host| Node::new(host, 0, HOUR));
         Self {
             now: HOUR,
-            random: seed | 1,
+            rng_state: seed | 1,
             hosts,
             connections: Vec::new(),
             max_latency_ms: 10,
@@ -97,7 +97,7 @@ impl World {
             used_keys: HashSet::new(),
             installed_in_boot: HashMap::new(),
             packets: VecDeque::new(),
-            next_packets: HOUR,
+            next_send_time: HOUR,
         }
     }
 
@@ -147,7 +147,7 @@ impl World {
 
     fn next_event_time(&self) -> Duration {
         let is_sending = |host: &Node| host.resume_at <= self.now && !host.sas.outbound.is_empty();
-        let send_time = self.hosts.iter().any(is_sending).then_some(self.next_packets);
+        let send_time = self.hosts.iter().any(is_sending).then_some(self.next_send_time);
         let wakeups = self.hosts.iter().enumerate().filter_map(|(index, host)| {
             let commands = host.commands.front().map(|(time, ..)| *time);
             let events = self.connections.iter().filter_map(|tcp| Some(tcp.to[index].front()?.0));
@@ -178,8 +178,8 @@ impl World {
         self.connections
             .retain(|tcp| tcp.ends != [None; 2] || tcp.to.iter().any(|to| !to.is_empty()));
         self.receive();
-        if self.next_packets <= self.now {
-            self.next_packets = self.now + PACKET_INTERVAL;
+        if self.next_send_time <= self.now {
+            self.next_send_time = self.now + PACKET_INTERVAL;
             (0..2).for_each(|host| self.send(host));
         }
     }
@@ -224,7 +224,7 @@ impl World {
         if self.down_until > self.now {
             to[host].push_back((reply_time, CONNECTION_RESET));
         } else if self.hosts[1 - host].resume_at <= self.now {
-            let seed = xorshift(&mut self.random);
+            let seed = xorshift(&mut self.rng_state);
             let accept_time = reply_time + self.delay(self.max_latency_ms);
             to[host].push_back((reply_time, Event::Connected(secret(seed))));
             to[1 - host]
@@ -274,15 +274,15 @@ impl World {
     fn receive(&mut self) {
         while let Some(packet) = self.packets.pop_front_if(|packet| packet.arrival <= self.now) {
             let Packet { to, spi, key, .. } = packet;
-            let is_present = self.hosts[to].sas.inbound.get(&spi) == Some(&key);
+            let has_sa = self.hosts[to].sas.inbound.get(&spi) == Some(&key);
             let boot = self.installed_in_boot.get(&(to, spi, key)).expect("the SA was installed");
             let is_required = *boot == self.hosts[to].boot && self.is_awake(to);
-            assert!(is_present || !is_required, "host {to} has removed {spi}");
+            assert!(has_sa || !is_required, "host {to} has removed {spi}");
         }
     }
 
     fn delay(&mut self, max_ms: u64) -> Duration {
-        Duration::from_micros(xorshift(&mut self.random) % (max_ms * 1000))
+        Duration::from_micros(xorshift(&mut self.rng_state) % (max_ms * 1000))
     }
 
     fn sas_match(&self) -> bool {
@@ -297,21 +297,21 @@ fn xorshift(state: &mut u64) -> u64 {
     *state
 }
 
-fn rekey() -> impl Strategy<Value = Step> {
+fn any_rekey() -> impl Strategy<Value = Step> {
     prop::option::of(0..2usize).prop_map(Step::Rekey)
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => (1..3000u64).prop_map(Step::AdvanceMs),
         2 => (10_000..30_000u64).prop_map(Step::AdvanceMs),
-        2 => rekey(),
+        2 => any_rekey(),
         2 => prop_oneof![1..50u64, 1000..6000u64].prop_map(Step::MaxLatencyMs),
-        6 => fault(),
+        6 => any_fault(),
     ]
 }
 
-fn fault() -> impl Strategy<Value = Step> {
+fn any_fault() -> impl Strategy<Value = Step> {
     let seconds = prop_oneof![1..100u64, Just(600)];
     prop_oneof![
         any::<bool>().prop_map(Step::Cut),
@@ -322,13 +322,13 @@ fn fault() -> impl Strategy<Value = Step> {
 
 /// A fault during a key exchange, followed by a period in which connections fail.
 fn interruption() -> impl Strategy<Value = Vec<Step>> {
-    (rekey(), 1..1000u64, fault(), 1..60_000u64).prop_map(|(rekey, ms, fault, outage)| {
+    (any_rekey(), 1..1000u64, any_fault(), 1..60_000u64).prop_map(|(rekey, ms, fault, outage)| {
         vec![rekey, Step::AdvanceMs(ms), Step::OutageMs(outage), fault, Step::AdvanceMs(outage)]
     })
 }
 
 fn scenario() -> impl Strategy<Value = Vec<Step>> {
-    let part = prop_oneof![step().prop_map(|step| vec![step]), interruption()];
+    let part = prop_oneof![any_step().prop_map(|step| vec![step]), interruption()];
     prop::collection::vec(part, 0..20).prop_map(|parts| parts.concat())
 }
 

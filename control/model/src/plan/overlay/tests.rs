@@ -137,9 +137,9 @@ fn peer_keeps_its_port_id_when_its_address_changes() {
     assert_eq!((old.id, old.generation), (new.id, new.generation));
     assert_eq!(retired.ports, []);
 
-    let without_b =
+    let without_peer_b =
         without_remote().replace("[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n", "");
-    let Plan { mut next, changes, retired, .. } = plan(&inventory, &without_b);
+    let Plan { mut next, changes, retired, .. } = plan(&inventory, &without_peer_b);
     let [Change::PeerRemoved(removed), Change::RemoteRemoved(remote)] = &changes[..] else {
         panic!("{changes:?}")
     };
@@ -217,8 +217,8 @@ fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
     let explicit_mtu = BASE.replace("subnets", "mtu = 8000\nsubnets");
     assert!(plan_with(&empty, &explicit_mtu, 1500).is_err());
     assert_eq!(web_mtu(&plan_with(&empty, &explicit_mtu, 0).unwrap()), 8000, "no device yet");
-    let jumbo = plan_with(&empty, &explicit_mtu, 9000).unwrap();
-    assert_eq!(web_mtu(&plan_with(&jumbo, &explicit_mtu, 1500).unwrap()), 8000);
+    let jumbo_inventory = plan_with(&empty, &explicit_mtu, 9000).unwrap();
+    assert_eq!(web_mtu(&plan_with(&jumbo_inventory, &explicit_mtu, 1500).unwrap()), 8000);
     let underlay_1400 = BASE.replace("device = \"eth0\"", "device = \"eth0\"\nmtu = 1400");
     assert_ne!(underlay_1400, BASE);
     assert_eq!(web_mtu(&plan_with(&inventory, &underlay_1400, 1500).unwrap()), 1350);
@@ -380,10 +380,10 @@ fn config_text() -> impl Strategy<Value = String> {
             }
         };
         let tables: String = locations.iter().enumerate().filter_map(table).collect();
-        let automatic: String = (0..automatic).map(|n| port("web", &format!("a{n}"), "")).collect();
+        let auto_ports: String = (0..automatic).map(|n| port("web", &format!("a{n}"), "")).collect();
         format!(
             "[underlay]\ndevice = \"eth{}\"\n{peers}[[network]]\nname = \"web\"\ndriver = \"overlay\"\n\
-             subnets = [\"10.0.9.0/27\"]\nip_range = \"10.0.9.8/29\"\n{tables}{automatic}",
+             subnets = [\"10.0.9.0/27\"]\nip_range = \"10.0.9.8/29\"\n{tables}{auto_ports}",
             device / 7
         )
     })

@@ -53,7 +53,7 @@ async fn watch(api: &Path) -> io::Result<()> {
         let (api, names) = (api.to_owned(), deleted_networks(events.get_ref()));
         let is_removed = move |name: &str, _: &_| names.iter().any(|deleted| deleted == name);
         if let Err(error) =
-            spawn_blocking(move || prune(&Attachments::at(&api)?, is_removed)).await?
+            spawn_blocking(move || prune(&Attachments::connect(&api)?, is_removed)).await?
         {
             tracing::warn!(%error, "cannot delete a network that Podman has removed");
         }
@@ -99,7 +99,7 @@ pub(super) fn find_or_create(
     keys: &Keys,
     required: &Keys,
 ) -> Result<Network> {
-    let name = super::name(keys);
+    let name = super::network_name(keys);
     let is_new = client.call(async |api| api.network(name).await)?.is_none();
     let network = client.network(name, keys, required)?;
     if name != owner {
@@ -122,10 +122,10 @@ pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
     // Ignore prefixes shorter than /8: they are default routes, or the two /1 routes with which a VPN overrides the default route.
     let routes = routes.filter(|(_, length)| *length >= 8);
     let routes = routes.filter_map(|(address, length)| IpNet::new(address, length).ok());
-    let used: Vec<IpNet> = routes.chain(podman_subnets()).collect();
+    let used_subnets: Vec<IpNet> = routes.chain(podman_subnets()).collect();
     let is_free = |subnet: &IpNet| {
         !networks.iter().any(|network| network.overlaps(subnet))
-            && !used.iter().any(|other| other.contains(subnet) || subnet.contains(other))
+            && !used_subnets.iter().any(|other| other.contains(subnet) || subnet.contains(other))
     };
     let pools = (89..=255).map(|second| (10, second)).chain([(172, 16)]);
     let addresses = pools.flat_map(|(a, b)| (0..=255).map(move |c| Ipv4Addr::new(a, b, c, 0)));

@@ -9,7 +9,7 @@ use crate::dns::connection_limit::{ConnectionLimit, Usage};
 use crate::dns::tcp_framing::DnsConnection;
 
 /// The limits on open TCP connections, in total and per container.
-const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { total: 512, per_client: 32 };
+const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { max_total: 512, max_per_client: 32 };
 /// Time allowed for the next complete query (RFC 7766, 6.2.3 suggests seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -50,12 +50,12 @@ impl Server {
             let Ok((mut stream, _)) = container.sockets.listener.accept() else { return false };
             let usages =
                 self.connections.iter().map(|(connection, client)| (*connection, client.usage()));
-            if let Some(victim) = CONNECTION_LIMIT.victim(number, usages) {
+            if let Some(victim) = CONNECTION_LIMIT.select_eviction(number, usages) {
                 self.connections.remove(&victim);
             }
-            self.last_connection += 1;
+            self.last_conn_id += 1;
             let interest = Interest::READABLE | Interest::WRITABLE;
-            let token = SocketKind::Connection.token(self.last_connection);
+            let token = SocketKind::Connection.token(self.last_conn_id);
             if self.poll.registry().register(&mut stream, token, interest).is_ok() {
                 let connection = DnsConnection::new(stream);
                 let client = ClientConnection {
@@ -64,7 +64,7 @@ impl Server {
                     in_flight: 0,
                     active_at: now,
                 };
-                self.connections.insert(self.last_connection, client);
+                self.connections.insert(self.last_conn_id, client);
             }
         }
         true

@@ -71,7 +71,7 @@ impl Server {
         });
         // Failures are handled after all sends, because a failure can start the next upstream or end the query.
         for (upstream, ..) in messages {
-            self.fail((query_id, upstream));
+            self.fail_upstream((query_id, upstream));
         }
     }
 
@@ -80,11 +80,11 @@ impl Server {
         if let Some((_, address, message)) = messages.find(|message| message.0 == upstream)
             && self.sockets.connect(key, address, &message, self.poll.registry()).is_err()
         {
-            self.fail(key);
+            self.fail_upstream(key);
         }
     }
 
-    fn fail(&mut self, key @ (query_id, upstream): UpstreamKey) {
+    fn fail_upstream(&mut self, key @ (query_id, upstream): UpstreamKey) {
         let outcome = self.forwarder.fail(query_id, upstream);
         self.handle_outcome(key, outcome);
     }
@@ -102,7 +102,7 @@ impl Server {
             return false;
         };
         let Ok((messages, is_stream)) = messages else {
-            self.fail(key);
+            self.fail_upstream(key);
             return false;
         };
         for message in messages {

@@ -125,7 +125,7 @@ fn address_records_are_shuffled() {
 
 #[test]
 fn invalid_queries_get_an_error_code_and_responses_are_ignored() {
-    let valid_query = question("db.", RecordType::A);
+    let valid_query = query_message("db.", RecordType::A);
     let read = |bytes: &[u8]| Request::read(bytes, QueryTransport::Stream).unwrap_err();
     let cases: [(fn(&mut Message), _); 6] = [
         (|message| message.metadata.op_code = OpCode::Status, ResponseCode::NotImp),
@@ -162,7 +162,7 @@ proptest! {
         path_limit in 512_u16..1500,
         is_stream: bool,
     ) {
-        let mut query = question("Many.example.", RecordType::A);
+        let mut query = query_message("Many.example.", RecordType::A);
         match payload {
             Some(payload) => _ = query.edns.as_mut().unwrap().set_max_payload(payload),
             None => query.edns = None,
@@ -194,7 +194,7 @@ proptest! {
         corruption in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..7),
         truncate_at in prop::option::of(any::<prop::sample::Index>()),
     ) {
-        let mut message = question(name, RecordType::from(kind));
+        let mut message = query_message(name, RecordType::from(kind));
         let owner = message.queries[0].name.clone();
         for number in 0..answers {
             message.metadata.message_type = MessageType::Response;
@@ -216,13 +216,13 @@ proptest! {
 #[test]
 fn names_of_a_large_answer_are_compressed() {
     let name = Name::from_ascii("a-rather-long-name.in-a-long-zone.example.").unwrap();
-    let address = |number: u32| RData::A(A(number.into()));
+    let a_rdata = |number: u32| RData::A(A(number.into()));
     let pointer = |number: u32| RData::PTR(PTR(name.prepend_label(format!("h{number}")).unwrap()));
-    for rdata_of in [&address as &dyn Fn(u32) -> RData, &pointer] {
+    for rdata_of in [&a_rdata as &dyn Fn(u32) -> RData, &pointer] {
         let answers =
             (0..2_000).map(|number| Record::from_rdata(name.clone(), 60, rdata_of(number)));
         let response = Response { answers: answers.collect(), ..Response::own() };
-        let query = question(&name.to_ascii(), RecordType::ANY).to_vec().unwrap();
+        let query = query_message(&name.to_ascii(), RecordType::ANY).to_vec().unwrap();
         let bytes =
             Request::read(&query, QueryTransport::Stream).unwrap().respond(response.clone());
         let parsed = Message::from_vec(&bytes).unwrap();

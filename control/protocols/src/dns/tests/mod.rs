@@ -93,7 +93,7 @@ fn segments(model: &Model, names: &[&str]) -> Vec<SegmentId> {
 }
 
 /// A query with EDNS, as most clients send it.
-fn question(name: &str, kind: RecordType) -> Message {
+fn query_message(name: &str, kind: RecordType) -> Message {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
@@ -102,6 +102,6 @@ fn question(name: &str, kind: RecordType) -> Message {
 }
 
 fn request(name: &str, kind: RecordType) -> Request {
-    let bytes = question(name, kind).to_vec().unwrap();
+    let bytes = query_message(name, kind).to_vec().unwrap();
     Request::read(&bytes, QueryTransport::Datagram(MAX_UDP_PAYLOAD)).unwrap()
 }

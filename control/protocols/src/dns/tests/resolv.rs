@@ -6,7 +6,7 @@ use crate::dns::LineFault::{Indented, InvalidAddress, InvalidZone, OverLimit};
 use crate::dns::{LineFault, ResolvConf};
 
 #[track_caller]
-fn check(text: &str, servers: &[&str], unusable: &[(usize, LineFault)]) {
+fn assert_parsed(text: &str, servers: &[&str], unusable: &[(usize, LineFault)]) {
     let conf = ResolvConf::parse_with(text, |name| (name == "eth0").then_some(7));
     let servers: Vec<SocketAddr> = servers.iter().map(|server| server.parse().unwrap()).collect();
     assert_eq!(conf.servers, servers, "{text:?}");
@@ -20,13 +20,13 @@ fn the_first_three_valid_addresses_are_used_in_order() {
                 #nameserver 192.0.2.7\n; nameserver 192.0.2.6\nnameserver\t 2001:db8::1\t192.0.2.5\n\
                 nameserver here\nnameserver 192.0.2.2\nnameserver 192.0.2.3";
     let servers = ["192.0.2.9:53", "[2001:db8::1]:53", "192.0.2.2:53"];
-    check(text, &servers, &[(3, Indented), (7, InvalidAddress), (9, OverLimit)]);
+    assert_parsed(text, &servers, &[(3, Indented), (7, InvalidAddress), (9, OverLimit)]);
 }
 
 #[test]
 fn default_name_server_is_localhost() {
     for text in ["", "search a.example\n", "nameservers 192.0.2.1\n", "NAMESERVER 192.0.2.1\n"] {
-        check(text, &["127.0.0.1:53"], &[]);
+        assert_parsed(text, &["127.0.0.1:53"], &[]);
     }
 }
 
@@ -36,24 +36,24 @@ fn invalid_addresses_are_reported() {
     let invalid_words =
         ["", "[::1]", "256.0.0.1", "1.2.3.256", "1.2.65536", "08.0.0.1", "+1.2.3.4", "0x"];
     for word in suffixes.iter().map(String::as_str).chain(invalid_words) {
-        check(&format!("nameserver {word}\n"), &["127.0.0.1:53"], &[(1, InvalidAddress)]);
+        assert_parsed(&format!("nameserver {word}\n"), &["127.0.0.1:53"], &[(1, InvalidAddress)]);
     }
 }
 
 #[test]
 fn ipv4_addresses_have_the_notation_of_inet_aton() {
     for word in ["10.0.1.8", "10.264", "10.0.264", "012.0.1.010", "0xa.0X0.1.8", "167772424"] {
-        check(&format!("nameserver {word}"), &["10.0.1.8:53"], &[]);
+        assert_parsed(&format!("nameserver {word}"), &["10.0.1.8:53"], &[]);
     }
 }
 
 #[test]
 fn link_local_addresses_need_a_zone() {
     let text = "nameserver fe80::1%eth0\nnameserver fe80::2%3\nnameserver 2001:db8::1%none\n";
-    check(text, &["[fe80::1%7]:53", "[fe80::2%3]:53", "[2001:db8::1]:53"], &[]);
-    check("nameserver fe80::1", &[], &[(1, InvalidZone)]);
+    assert_parsed(text, &["[fe80::1%7]:53", "[fe80::2%3]:53", "[2001:db8::1]:53"], &[]);
+    assert_parsed("nameserver fe80::1", &[], &[(1, InvalidZone)]);
     let text = "nameserver fe80::1%none\nnameserver fe80::1%\nnameserver ::1\nnameserver ::2\n";
-    check(text, &["[::1]:53"], &[(1, InvalidZone), (2, InvalidZone), (4, OverLimit)]);
+    assert_parsed(text, &["[::1]:53"], &[(1, InvalidZone), (2, InvalidZone), (4, OverLimit)]);
     let conf = ResolvConf::parse("nameserver fe80::1%lo");
     assert_eq!(conf.servers, ["[fe80::1%1]:53".parse().unwrap()]);
 }

@@ -37,7 +37,7 @@ impl Lookup {
     }
 
     /// Runs all timers up to this time, and returns the upstreams whose responses are awaited.
-    fn pending_at(&mut self, millis: u64) -> Vec<usize> {
+    fn awaited_upstreams(&mut self, millis: u64) -> Vec<usize> {
         self.now = Duration::from_millis(millis);
         while let Some(due) = self.forwarder.due().filter(|due| *due <= self.now) {
             self.forwarder.tend(due);
@@ -91,10 +91,10 @@ fn response(query: Message, code: ResponseCode) -> Message {
 fn first_valid_response_answers_all_waiters_and_is_cached() {
     let mut lookup = Lookup::new(2);
     assert_eq!(lookup.ask("A.Example.", 2), Waits);
-    assert_eq!(lookup.pending_at(2000), [0, 1], "the first upstream is slow");
+    assert_eq!(lookup.awaited_upstreams(2000), [0, 1], "the first upstream is slow");
     let reply = response(lookup.query(1), NoError);
     let mut other_question = reply.clone();
-    other_question.queries = question("b.example.", RecordType::A).queries;
+    other_question.queries = query_message("b.example.", RecordType::A).queries;
     // A wrong question, a wrong transaction ID, and a query instead of a response.
     for message in [other_question, response(lookup.query(0), NoError), lookup.query(1)] {
         assert_eq!(lookup.receive(1, &message), Strange);
@@ -103,7 +103,7 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
     let mut refusal = response(lookup.query(0), Refused);
     refusal.queries.clear();
     assert_eq!(lookup.receive(0, &refusal), Useless);
-    assert_eq!(lookup.pending_at(2000), [1]);
+    assert_eq!(lookup.awaited_upstreams(2000), [1]);
 
     let Over(waiters, answer) = lookup.receive(1, &reply) else { panic!("no answer") };
     assert_eq!((waiters, answer.answers[0].ttl), (vec![1, 2], 67));
@@ -130,7 +130,7 @@ fn cache_ttl_follows_record_ttl_or_soa_minimum_and_is_capped_for_fallback_upstre
         (1, false, NXDomain, 0),
     ] {
         let mut lookup = Lookup::new(2);
-        lookup.pending_at(1500);
+        lookup.awaited_upstreams(1500);
         if has_failed {
             lookup.forwarder.fail(1, 0);
         }
@@ -152,10 +152,10 @@ fn negative_response_without_an_soa_record_is_not_cached() {
 fn truncated_response_is_retried_over_tcp() {
     let mut lookup = Lookup::new(2);
     let mut reply = response(lookup.query(0), NoError);
-    let complete = reply.to_vec().unwrap();
+    let full_response = reply.to_vec().unwrap();
     reply.metadata.truncation = true;
     assert_eq!(lookup.receive(0, &reply), Truncated);
-    assert!(matches!(lookup.forwarder.hear(1, 0, (&complete, true), SECOND), Over(..)));
+    assert!(matches!(lookup.forwarder.hear(1, 0, (&full_response, true), SECOND), Over(..)));
 }
 
 /// Only the first FORMERR or NOTIMP triggers a retry without EDNS; later errors count as failures of the upstream.
@@ -167,7 +167,7 @@ fn upstream_without_edns_is_retried_without_it() {
         refusal.edns = None;
         assert_eq!(lookup.receive(0, &refusal), Simpler);
         assert_eq!(lookup.receive(0, &refusal), Strange, "a duplicate is ignored");
-        lookup.pending_at(2000);
+        lookup.awaited_upstreams(2000);
         assert_eq!([0, 1].map(|upstream| lookup.query(upstream).edns.is_some()), [false, true]);
         assert_eq!(lookup.respond(1, code), Useless, "an error with EDNS is a real failure");
         assert!(matches!(lookup.respond(0, NoError), Over(..)));
@@ -191,17 +191,17 @@ fn query_ends_on_timeout_or_when_all_upstreams_fail() {
 #[test]
 fn a_slow_upstream_stays_pending_when_the_next_is_added() {
     let mut lookup = Lookup::new(3);
-    assert_eq!(lookup.pending_at(1499), [0]);
-    assert_eq!(lookup.pending_at(1500), [0, 1]);
-    assert_eq!(lookup.pending_at(2999), [0, 1]);
-    assert_eq!(lookup.pending_at(3000), [0, 1, 2]);
+    assert_eq!(lookup.awaited_upstreams(1499), [0]);
+    assert_eq!(lookup.awaited_upstreams(1500), [0, 1]);
+    assert_eq!(lookup.awaited_upstreams(2999), [0, 1]);
+    assert_eq!(lookup.awaited_upstreams(3000), [0, 1, 2]);
     assert!(matches!(lookup.respond(0, NoError), Over(..)));
 }
 
 #[test]
 fn every_upstream_is_queried_a_second_before_the_timeout() {
     for count in 1..=8 {
-        assert_eq!(Lookup::new(count).pending_at(3000).len(), usize::from(count));
+        assert_eq!(Lookup::new(count).awaited_upstreams(3000).len(), usize::from(count));
     }
 }
 
@@ -209,9 +209,9 @@ fn every_upstream_is_queried_a_second_before_the_timeout() {
 fn upstream_failure_starts_the_next_upstream_at_once() {
     for code in [ServFail, Refused, NotImp] {
         let mut lookup = Lookup::new(3);
-        assert_eq!((lookup.respond(0, code), lookup.pending_at(0)), (Useless, vec![1]));
-        assert_eq!((lookup.forwarder.fail(1, 0), lookup.pending_at(0)), (Useless, vec![1]));
-        assert_eq!((lookup.forwarder.fail(1, 1), lookup.pending_at(0)), (Useless, vec![2]));
+        assert_eq!((lookup.respond(0, code), lookup.awaited_upstreams(0)), (Useless, vec![1]));
+        assert_eq!((lookup.forwarder.fail(1, 0), lookup.awaited_upstreams(0)), (Useless, vec![1]));
+        assert_eq!((lookup.forwarder.fail(1, 1), lookup.awaited_upstreams(0)), (Useless, vec![2]));
     }
 }
 
@@ -221,9 +221,9 @@ fn an_empty_response_is_final_unless_it_is_a_referral() {
         [(2, false, false), (1, false, true), (2, true, true)]
     {
         let mut lookup = Lookup::new(upstreams);
-        let mut empty = lookup.query(0).into_response();
-        empty.metadata.recursion_available = is_recursive;
-        let outcome = lookup.receive(0, &empty);
+        let mut empty_response = lookup.query(0).into_response();
+        empty_response.metadata.recursion_available = is_recursive;
+        let outcome = lookup.receive(0, &empty_response);
         assert!(if is_final { matches!(outcome, Over(..)) } else { outcome == Useless });
     }
 }
@@ -247,7 +247,7 @@ fn in_flight_queries_are_limited_per_client_and_in_total() {
 fn cache_evicts_the_earliest_expiry_at_its_size_limit() {
     let mut cache = Cache::default();
     let with_ttl = |ttl| {
-        let mut answers = response(question(NAME, RecordType::A), NoError).answers;
+        let mut answers = response(query_message(NAME, RecordType::A), NoError).answers;
         answers[0].ttl = ttl;
         Response { answers, ..Response::of(NoError) }
     };

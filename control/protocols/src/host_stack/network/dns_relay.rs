@@ -19,14 +19,14 @@ use crate::udp;
 
 impl Network {
     /// The client's and the gateway's socket addresses, if the frame is for port 53 of a gateway and the DNS server is enabled.
-    pub(super) fn dns_sockets(
+    pub(super) fn dns_addresses(
         &self,
         info: &FrameInfo<'_>,
         output: &StackOutput,
     ) -> Option<[SocketAddr; 2]> {
         let is_gateway =
             |to: &SocketAddr| self.config.addresses.iter().any(|net| net.addr() == to.ip());
-        info.sockets().filter(|[_, to]| {
+        info.socket_addresses().filter(|[_, to]| {
             to.port() == DNS_PORT && output.dns_channel.is_some() && is_gateway(to)
         })
     }
@@ -71,7 +71,7 @@ impl Network {
             ReturnPath::Datagram { mac, own: gateway, .. } => {
                 let mut phy = output.phy(self.port, &self.config, &self.counters);
                 let (from, to) = ((self.config.mac, gateway), (mac, visitor.client));
-                send(&mut phy, from, to, &message);
+                send_datagram(&mut phy, from, to, &message);
             }
             ReturnPath::Stream(number) => {
                 if self.streams.respond(number, &message) {
@@ -94,7 +94,7 @@ impl Network {
 
 type Endpoint = (MacAddr, SocketAddr);
 
-fn send(token: impl TxToken, from: Endpoint, to: Endpoint, message: &[u8]) {
+fn send_datagram(token: impl TxToken, from: Endpoint, to: Endpoint, message: &[u8]) {
     token.consume(ethernet::HEADER_LEN + udp::headers_len(from.1) + message.len(), |frame| {
         let ethertype = if from.1.is_ipv4() { ethernet::IPV4 } else { ethernet::IPV6 }.into();
         let ethernet = ethernet::Header { destination: to.0, source: from.0, ethertype };

@@ -20,7 +20,7 @@ use crate::dns::{FrameDecoder, framed};
 
 /// The limits on connections: per network, and per MAC address, since a client can have many IP
 /// addresses.
-const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { total: 128, per_client: 32 };
+const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { max_total: 128, max_per_client: 32 };
 /// The maximum number of unanswered queries per connection; reading pauses at this limit. All connections of one client together can then
 /// fill only half of the ring to the DNS thread.
 const MAX_PIPELINED: usize = 16;
@@ -34,11 +34,11 @@ const MAX_UNSENT_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct Streams {
-    open: Vec<Stream>,
+    connections: Vec<Stream>,
 }
 
 struct Stream {
-    number: u64,
+    connection_id: u64,
     socket: SocketHandle,
     mac: MacAddr,
     client: SocketAddr,
@@ -47,16 +47,16 @@ struct Stream {
     unsent: Vec<u8>,
     in_flight: usize,
     is_established: bool,
-    active_at: Duration,
+    last_active: Duration,
 }
 
 impl Streams {
     pub(super) fn due(&self) -> Option<Duration> {
-        self.open.iter().map(Stream::deadline).min()
+        self.connections.iter().map(Stream::deadline).min()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.open.is_empty()
+        self.connections.is_empty()
     }
 
     /// Creates a socket if `frame` opens a new connection to `gateway`. The caller delivers the
@@ -73,15 +73,15 @@ impl Streams {
             && TcpPacket::new_checked(frame.payload).is_ok_and(|tcp| tcp.syn() && !tcp.ack());
         let is_same_connection =
             |stream: &Stream| (stream.client, stream.gateway) == (client, gateway);
-        if !is_syn || self.open.iter().any(is_same_connection) {
+        if !is_syn || self.connections.iter().any(is_same_connection) {
             return;
         }
-        let usages = self.open.iter().map(|stream| (stream.socket, stream.usage()));
-        if let Some(victim) = CONNECTION_LIMIT.victim(frame.mac, usages) {
+        let usages = self.connections.iter().map(|stream| (stream.socket, stream.usage()));
+        if let Some(victim) = CONNECTION_LIMIT.select_eviction(frame.mac, usages) {
             sockets.get_mut::<tcp::Socket<'_>>(victim).abort();
         }
-        self.open.push(Stream {
-            number: output.next_number(),
+        self.connections.push(Stream {
+            connection_id: output.next_number(),
             socket: sockets.add(listening_socket(gateway)),
             mac: frame.mac,
             client,
@@ -90,13 +90,13 @@ impl Streams {
             unsent: Vec::new(),
             in_flight: 0,
             is_established: false,
-            active_at: now,
+            last_active: now,
         });
     }
 
     /// Queues a response. Returns whether its connection still exists.
     pub(super) fn respond(&mut self, number: u64, message: &[u8]) -> bool {
-        let stream = self.open.iter_mut().find(|stream| stream.number == number);
+        let stream = self.connections.iter_mut().find(|stream| stream.connection_id == number);
         let Some(stream) = stream else { return false };
         stream.in_flight = stream.in_flight.saturating_sub(1);
         stream.unsent.extend(framed(message));
@@ -111,7 +111,7 @@ impl Streams {
         phy: &mut Phy<'_>,
         now: Duration,
     ) {
-        self.open.retain_mut(|stream| {
+        self.connections.retain_mut(|stream| {
             let socket = sockets.get_mut::<tcp::Socket<'_>>(stream.socket);
             let is_open = now < stream.deadline() && stream.poll(socket, network, phy, now);
             if !is_open {
@@ -125,11 +125,11 @@ impl Streams {
 impl Stream {
     fn deadline(&self) -> Duration {
         let timeout = if self.is_established { IDLE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
-        self.active_at.saturating_add(timeout)
+        self.last_active.saturating_add(timeout)
     }
 
     fn usage(&self) -> Usage<MacAddr> {
-        Usage { client: self.mac, is_busy: self.in_flight > 0, active_at: self.active_at }
+        Usage { client: self.mac, is_busy: self.in_flight > 0, active_at: self.last_active }
     }
 
     /// Returns whether the connection stays open.
@@ -141,18 +141,18 @@ impl Stream {
         now: Duration,
     ) -> bool {
         self.is_established |= socket.may_send();
-        let route = ReturnPath::Stream(self.number);
-        let visitor = GatewayClient { host: phy.port, network, client: self.client, route };
+        let route = ReturnPath::Stream(self.connection_id);
+        let gateway_client = GatewayClient { host: phy.port, network, client: self.client, route };
         while self.in_flight < MAX_PIPELINED
             && let Some(message) = self.next_query(socket)
         {
-            self.active_at = now;
-            let query = GatewayMessage { visitor, message };
+            self.last_active = now;
+            let query = GatewayMessage { visitor: gateway_client, message };
             self.in_flight += usize::from(phy.output.send_query(query, phy.counters));
         }
         if let Ok(sent_len @ 1..) = socket.send_slice(&self.unsent) {
             self.unsent.drain(..sent_len);
-            self.active_at = now;
+            self.last_active = now;
         }
         if socket.state() == tcp::State::CloseWait && self.in_flight == 0 && self.unsent.is_empty()
         {

@@ -51,7 +51,7 @@ pub(super) struct Probes {
     /// Whether packets have arrived since the probes were last polled.
     pub(super) has_input: bool,
     results: CheckResults,
-    last_backend: u32,
+    last_backend_id: u32,
     /// The last probe's source port, as an offset from the start of [`SNAT_PORTS`].
     source_port_offset: u16,
 }
@@ -61,11 +61,11 @@ struct CheckedBackend {
     service: String,
     target: Target,
     state: RiseFall,
-    reported: Option<CheckResult>,
+    last_report: Option<CheckResult>,
 }
 
 struct Probe {
-    backend: u32,
+    backend_id: u32,
     socket: SocketHandle,
     /// For a UDP check, the socket that receives ICMP port unreachable.
     icmp_errors: Option<SocketHandle>,
@@ -74,26 +74,26 @@ struct Probe {
     has_sent_request: bool,
     /// Whether the result is known, and only the connection remains to be closed.
     has_result: bool,
-    load: PuntLoad,
+    load_at_start: PuntLoad,
 }
 
 /// A snapshot of the network's punt counters.
 #[derive(Clone, Copy)]
 struct PuntLoad {
     received: u64,
-    refused: u64,
+    dropped: u64,
 }
 
 impl Network {
-    pub(in crate::host_stack) fn watch(&mut self, watch: HealthWatch, now: Nanos) {
-        self.probes.watch(watch, now.into());
+    pub(in crate::host_stack) fn set_checks(&mut self, watch: HealthWatch, now: Nanos) {
+        self.probes.set_checks(watch, now.into());
     }
 
     /// Takes over the health checks of the network's previous configuration.
-    pub(in crate::host_stack) fn inherit_from(&mut self, before: Self) {
-        self.number = before.number;
+    pub(in crate::host_stack) fn inherit_from(&mut self, previous: Self) {
+        self.number = previous.number;
         // Discard the open probes, because their sockets belonged to the previous TCP/IP stack.
-        self.probes = Probes { open: Vec::new(), ..before.probes };
+        self.probes = Probes { open: Vec::new(), ..previous.probes };
     }
 
     /// Starts due checks and collects results. Returns whether there was any work.
@@ -103,7 +103,7 @@ impl Network {
             return false;
         }
         let (probes, load) = (&mut self.probes, PuntLoad::of(&self.counters));
-        let due_backends = probes.take_due(time, &self.config.addresses);
+        let due_backends = probes.take_due_backends(time, &self.config.addresses);
         let build_neighbor_hint = |(backend, local): &(u32, IpAddr)| {
             let target = &probes.backends.get(backend)?.target;
             // A UDP backend need not reply, so it must at least answer ARP or ND: do not prime the neighbour cache for it.
@@ -127,29 +127,29 @@ impl Network {
 }
 
 impl Probes {
-    fn watch(&mut self, watch: HealthWatch, now: Duration) {
+    fn set_checks(&mut self, watch: HealthWatch, now: Duration) {
         let HealthWatch { service, targets, findings: results } = watch;
         self.results = results;
-        let is_kept = |backend: &CheckedBackend| {
+        let is_still_listed = |backend: &CheckedBackend| {
             backend.service != service
                 || targets.iter().any(|(target, _)| *target == backend.target)
         };
-        self.backends.retain(|_, backend| is_kept(backend));
+        self.backends.retain(|_, backend| is_still_listed(backend));
         self.timers.retain(|(_, number)| self.backends.contains_key(number));
         let backends = self.backends.values().filter(|backend| backend.service == service);
         let old_targets: Vec<Target> = backends.map(|backend| backend.target.clone()).collect();
         for (target, is_up) in
             targets.into_iter().filter(|(target, _)| !old_targets.contains(target))
         {
-            self.last_backend = self.last_backend.wrapping_add(1);
+            self.last_backend_id = self.last_backend_id.wrapping_add(1);
             // Golden-ratio hashing spreads the checks evenly over the interval (Knuth, TAOCP 3,
             // 6.4).
-            let seed = self.last_backend.wrapping_mul(0x9e37_79b9);
+            let seed = self.last_backend_id.wrapping_mul(0x9e37_79b9);
             let state = RiseFall::new(&target.rule, is_up, seed, now);
-            self.timers.insert((state.due(), self.last_backend));
+            self.timers.insert((state.due(), self.last_backend_id));
             let backend =
-                CheckedBackend { service: service.clone(), target, state, reported: None };
-            self.backends.insert(self.last_backend, backend);
+                CheckedBackend { service: service.clone(), target, state, last_report: None };
+            self.backends.insert(self.last_backend_id, backend);
         }
     }
 
@@ -167,7 +167,7 @@ impl Probes {
     }
 
     /// Takes the backends that are due, each with the gateway address in its subnet.
-    fn take_due(&mut self, now: Duration, local: &[IpNet]) -> Vec<(u32, IpAddr)> {
+    fn take_due_backends(&mut self, now: Duration, local: &[IpNet]) -> Vec<(u32, IpAddr)> {
         let (mut due_backends, free_slots) = (Vec::new(), self.free_slots());
         while due_backends.len() < free_slots
             && let Some(&(due, number)) = self.timers.first()
@@ -178,8 +178,8 @@ impl Probes {
             backend.state.ask(now);
             self.timers.insert((backend.state.due(), number));
             let address = backend.target.at.ip();
-            let local = local.iter().find(|net| net.contains(&address)).map(IpNet::addr);
-            due_backends.extend(local.map(|local| (number, local)));
+            let gateway_ip = local.iter().find(|net| net.contains(&address)).map(IpNet::addr);
+            due_backends.extend(gateway_ip.map(|local| (number, local)));
         }
         due_backends
     }
@@ -189,7 +189,7 @@ impl Probes {
         backend: (u32, IpAddr),
         stack: &mut IpStack,
         now: Duration,
-        load: PuntLoad,
+        load_at_start: PuntLoad,
     ) {
         let ((number, local), IpStack { interface, sockets, .. }) = (backend, stack);
         let port = self.next_port();
@@ -209,14 +209,14 @@ impl Probes {
         };
         let deadline = now.saturating_add(target.rule.timeout.duration());
         self.open.push(Probe {
-            backend: number,
+            backend_id: number,
             socket,
             icmp_errors,
             started_at: now,
             deadline,
             has_sent_request: false,
             has_result: false,
-            load,
+            load_at_start,
         });
     }
 
@@ -231,12 +231,12 @@ impl Probes {
         self.has_input = false;
         let (mut probes, mut closing_count) = (std::mem::take(&mut self.open), 0);
         probes.retain_mut(|probe| {
-            let backend = self.backends.get_mut(&probe.backend);
+            let backend = self.backends.get_mut(&probe.backend_id);
             let check = backend.as_ref().map(|backend| backend.target.rule.check.clone());
             if let Some(check) = check.filter(|_| !probe.has_result) {
                 let Some(outcome) = probe.outcome(&check, sockets, now) else { return true };
                 let is_inconclusive = outcome == Err(CheckFailure::Silent)
-                    && load.may_have_dropped_reply(probe.load, now - probe.started_at);
+                    && load.may_have_dropped_reply(probe.load_at_start, now - probe.started_at);
                 if let Some(backend) = backend.filter(|_| !is_inconclusive) {
                     backend.record(outcome, &self.results);
                 }
@@ -261,9 +261,9 @@ impl CheckedBackend {
     fn record(&mut self, outcome: Result<(), CheckFailure>, results: &CheckResults) {
         self.state.hear(outcome.is_ok());
         let result = CheckResult { is_up: self.state.is_up(), ailment: outcome.err() };
-        if self.reported.as_ref() != Some(&result) {
+        if self.last_report.as_ref() != Some(&result) {
             results.tell(&self.service, &self.target.backend, result.clone());
-            self.reported = Some(result);
+            self.last_report = Some(result);
         }
     }
 }
@@ -284,16 +284,16 @@ impl Probe {
             let socket = sockets.get::<udp::Socket<'_>>(self.socket);
             // Few services reply to an empty datagram, so silence passes, unless the datagram is
             // still queued because the address did not resolve.
-            let on_timeout =
+            let timeout_result =
                 if socket.send_queue() == 0 { Ok(()) } else { Err(CheckFailure::Silent) };
-            return socket.can_recv().then_some(Ok(())).or(has_timed_out.then_some(on_timeout));
+            return socket.can_recv().then_some(Ok(())).or(has_timed_out.then_some(timeout_result));
         }
         let socket = sockets.get_mut::<tcp::Socket<'_>>(self.socket);
-        let on_timeout = has_timed_out.then_some(Err(CheckFailure::Silent));
+        let timeout_result = has_timed_out.then_some(Err(CheckFailure::Silent));
         match (socket.state(), check) {
-            (tcp::State::SynSent, _) => on_timeout,
+            (tcp::State::SynSent, _) => timeout_result,
             (tcp::State::Closed, _) if !self.has_sent_request => Some(Err(CheckFailure::Refused)),
-            (_, Check::Http(path)) => self.poll_http(socket, path).or(on_timeout),
+            (_, Check::Http(path)) => self.poll_http(socket, path).or(timeout_result),
             _ => Some(Ok(())),
         }
     }
@@ -344,15 +344,15 @@ impl PuntLoad {
         let dropped_count = counters.drops.of(PUNT_LIMIT).read();
         // Leave out DNS queries, which have a separate rate limit.
         let received = counters.received.read().saturating_sub(counters.questions.read());
-        Self { received, refused: dropped_count }
+        Self { received, dropped: dropped_count }
     }
 
-    /// Whether the rate limits may have dropped a reply, given the load since `before`.
-    fn may_have_dropped_reply(self, before: Self, elapsed: Duration) -> bool {
+    /// Whether the rate limits may have dropped a reply, given the load since `earlier_load`.
+    fn may_have_dropped_reply(self, earlier_load: Self, elapsed: Duration) -> bool {
         // Nine tenths of the workers' punt limit.
         let threshold = u128::from(HOST_STACK_LIMIT) * elapsed.as_millis() * 9 / 10_000;
-        let received = self.received.saturating_sub(before.received);
-        self.refused > before.refused || u128::from(received) > threshold
+        let received = self.received.saturating_sub(earlier_load.received);
+        self.dropped > earlier_load.dropped || u128::from(received) > threshold
     }
 }
 

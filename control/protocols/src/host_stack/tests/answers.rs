@@ -28,7 +28,7 @@ fn fragmented_echo_request_gets_a_fragmented_reply() {
         let packet = SlicedPacket::from_ethernet(reply).unwrap();
         let Some(NetSlice::Ipv4(ip)) = packet.net else { panic!("not IPv4") };
         let (header, data) = (ip.header(), ip.payload().payload);
-        assert!(reply.len() <= 1514 && header.destination() == frames::CLIENT);
+        assert!(reply.len() <= 1514 && header.destination() == frames::CLIENT_IP);
         let offset = usize::from(header.fragments_offset().value()) * 8;
         message[offset..offset + data.len()].copy_from_slice(data);
         assert_eq!(header.more_fragments(), offset + data.len() < 8008);
@@ -53,7 +53,7 @@ fn syn_to_a_closed_port_gets_rst() {
         let mut rig = Rig::new();
         let replies = rig.exchange(&frames::syn(version));
         let [reply] = &replies[..] else { panic!("IPv{version}: {} answers", replies.len()) };
-        let tcp = frames::tcp(reply).unwrap();
+        let tcp = frames::tcp_header(reply).unwrap();
         assert!(tcp.rst && tcp.ack);
         assert_eq!((tcp.source_port, tcp.acknowledgment_number), (80, 101));
         assert_eq!(&reply[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
@@ -97,14 +97,14 @@ fn ipv6_fragment_gets_a_parameter_problem() {
 fn partial_checksum_is_completed_before_delivery() {
     let mut rig = Rig::new();
     let mut request = frames::datagram(4, b"question");
-    let pseudo_header = checksum::pseudo_v4(frames::CLIENT, frames::GATEWAY, 17, 16);
+    let pseudo_header = checksum::pseudo_v4(frames::CLIENT_IP, frames::GATEWAY, 17, 16);
     request[L3 + IPV4_HEADER_LEN + 6..][..2].copy_from_slice(&pseudo_header.fold().to_bytes());
     assert_eq!(rig.exchange(&request).len(), 0, "without offload state the checksum is wrong");
     let offload =
         Offload { checksum: Checksum::Partial, csum_start: 34, csum_offset: 6, ..Offload::PLAIN };
     assert_eq!(rig.count_replies(&request, offload), 1);
     assert_eq!(rig.count_replies(&request, Offload { csum_start: 60_000, ..offload }), 0);
-    assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
+    assert_eq!(rig.drop_count(dataplane::drops::BAD_OFFLOAD), 1);
 }
 
 #[test]
@@ -115,11 +115,11 @@ fn gso_packet_is_segmented_and_each_segment_within_the_quota_gets_rst() {
     let offload = Offload { checksum: Checksum::Partial, gso, gso_size, csum_start, csum_offset };
     assert_eq!(rig.count_replies(&frame, offload), 4);
     assert_eq!(rig.count_replies(&frame, Offload { gso: Gso::Udp, ..offload }), 0);
-    assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
+    assert_eq!(rig.drop_count(dataplane::drops::BAD_OFFLOAD), 1);
     // A GSO packet with one-byte segments gets replies only up to the TCP rate limit.
     let (mut rig, frame) = (Rig::new(), frames::data_segment(&[9; 60_000]));
     assert_eq!(rig.count_replies(&frame, Offload { gso_size: 1, ..offload }), 200);
-    assert_eq!(rig.dropped(drops::PUNT_LIMIT), 1);
+    assert_eq!(rig.drop_count(drops::PUNT_LIMIT), 1);
 }
 
 #[test]
@@ -131,6 +131,6 @@ fn only_on_link_unicast_sources_get_replies() {
     for source in invalid_sources {
         assert_eq!(rig.exchange(&frames::datagram_from(source)).len(), 0, "{source:?}");
     }
-    assert_eq!(rig.dropped(drops::UNANSWERABLE), 5);
+    assert_eq!(rig.drop_count(drops::UNANSWERABLE), 5);
     assert_eq!(rig.exchange(&frames::datagram_from([10, 0, 9, 254])).len(), 1);
 }

@@ -23,12 +23,12 @@ fn flood_of_one_class_or_network_does_not_starve_others() {
         rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
     }
     // The burst is a tenth of the rate.
-    assert_eq!(rig.sent().len(), 200);
-    assert_eq!(rig.dropped(drops::PUNT_LIMIT), 57);
+    assert_eq!(rig.take_sent().len(), 200);
+    assert_eq!(rig.drop_count(drops::PUNT_LIMIT), 57);
     assert_eq!(rig.exchange(&frames::syn(6)).len(), 0);
     assert_eq!(rig.exchange(&frames::datagram(4, b"")).len(), 1);
     rig.punt(OTHER_GATEWAY, &frames::syn(4), Offload::PLAIN);
-    assert_eq!(rig.sent()[0].0, OTHER_GATEWAY);
+    assert_eq!(rig.take_sent()[0].0, OTHER_GATEWAY);
     rig.now.0 += 1_000_000_000;
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
 }
@@ -36,7 +36,7 @@ fn flood_of_one_class_or_network_does_not_starve_others() {
 #[test]
 fn igmp_reports_reach_the_control_thread_unless_corrupt_or_the_queue_is_full() {
     let mut rig = Rig::new();
-    let mut frame = frames::membership();
+    let mut frame = frames::igmp_report();
     for _ in 0..1031 {
         rig.punt(GATEWAY, &frame, Offload::PLAIN);
         rig.stack.poll_once(rig.now);
@@ -46,11 +46,11 @@ fn igmp_reports_reach_the_control_thread_unless_corrupt_or_the_queue_is_full() {
         events.filter(|event| (event.host, event.from) == (GATEWAY, INGRESS_PORT)).count(),
         1024
     );
-    assert_eq!(rig.dropped(dataplane::drops::NO_HOST_STACK), 7);
+    assert_eq!(rig.drop_count(dataplane::drops::NO_HOST_STACK), 7);
     frame[40] ^= 1;
     rig.punt(GATEWAY, &frame, Offload::PLAIN);
-    assert!(rig.sent().is_empty() && rig.memberships.is_empty());
-    assert_eq!(rig.dropped(drops::BAD_MEMBERSHIP), 1);
+    assert!(rig.take_sent().is_empty() && rig.memberships.is_empty());
+    assert_eq!(rig.drop_count(drops::BAD_MEMBERSHIP), 1);
 }
 
 #[test]
@@ -61,8 +61,8 @@ fn replies_to_a_full_ring_are_counted_as_drops() {
         rig.punt(GATEWAY, &frames::syn(6), Offload::PLAIN);
         rig.punt(GATEWAY, &frames::datagram(4, b"x"), Offload::PLAIN);
     }
-    assert_eq!(rig.sent().len(), BATCH);
-    assert_eq!(rig.dropped(dataplane::drops::HANDOFF_FULL), 300 - BATCH as u64);
+    assert_eq!(rig.take_sent().len(), BATCH);
+    assert_eq!(rig.drop_count(dataplane::drops::HANDOFF_FULL), 300 - BATCH as u64);
 }
 
 #[test]
@@ -71,9 +71,9 @@ fn replies_without_packet_memory_are_counted_as_drops() {
     let allocate = || Packet::with_room(&mut rig.stack.output.pool, GATEWAY, 64).ok();
     let packets: Vec<Packet> = std::iter::from_fn(allocate).collect();
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
-    assert_eq!(rig.dropped(dataplane::drops::NO_MEMORY), 1);
+    assert_eq!(rig.drop_count(dataplane::drops::NO_MEMORY), 1);
     packets.into_iter().for_each(|packet| rig.pool.give(packet.into_frame()));
-    rig.sent();
+    rig.take_sent();
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
 }
 
@@ -88,7 +88,7 @@ fn removed_network_answers_queued_packets_and_no_later_ones() {
     rig.commands.send(Command::Leave(GATEWAY, reply_sender)).unwrap();
     rig.stack.poll_once(rig.now);
     confirmation.try_recv().expect("one poll drains the queue and confirms the removal");
-    assert_eq!(rig.sent().len(), 1);
+    assert_eq!(rig.take_sent().len(), 1);
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
     rig.join(GATEWAY);
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
@@ -131,7 +131,7 @@ proptest! {
             }
             rig.now.0 += 100_000_000;
             rig.punt(GATEWAY, &frame, offload);
-            for (port, reply) in rig.sent() {
+            for (port, reply) in rig.take_sent() {
                 prop_assert_eq!(port, GATEWAY);
                 prop_assert!(reply.len() <= 1514);
             }

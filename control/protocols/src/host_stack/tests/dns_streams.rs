@@ -4,7 +4,7 @@ use dataplane::time::Nanos;
 use etherparse::{PacketBuilder, PacketBuilderStep, TcpHeader};
 
 use super::Rig;
-use super::frames::{GATEWAY, GATEWAY_MAC, build, tcp};
+use super::frames::{GATEWAY, GATEWAY_MAC, build, tcp_header};
 
 pub(super) const QUERY: &[u8] = b"\0\x05query";
 
@@ -13,24 +13,24 @@ pub(super) struct Connection {
     host: u8,
     port: u16,
     sequence: u32,
-    acknowledged: u32,
+    ack_number: u32,
 }
 
 impl Connection {
     /// Sends a SYN, a few milliseconds after the previous one to stay within the rate limit.
     pub(super) fn open(rig: &mut Rig, host: u8, port: u16) -> Self {
         rig.now.0 += 2_000_000;
-        let mut connection = Self { host, port, sequence: 100, acknowledged: 0 };
+        let mut connection = Self { host, port, sequence: 100, ack_number: 0 };
         let replies = exchange(rig, connection.segment().syn(), &[]);
         let syn_ack = replies.iter().find(|tcp| tcp.syn && tcp.destination_port == port).unwrap();
-        connection.acknowledged = syn_ack.sequence_number.wrapping_add(1);
+        connection.ack_number = syn_ack.sequence_number.wrapping_add(1);
         connection.sequence += 1;
         connection
     }
 
     /// Sends data. Returns whether the connection is still open.
     pub(super) fn send(&mut self, rig: &mut Rig, data: &[u8]) -> bool {
-        let replies = exchange(rig, self.segment().ack(self.acknowledged), data);
+        let replies = exchange(rig, self.segment().ack(self.ack_number), data);
         self.sequence += u32::try_from(data.len()).unwrap();
         !replies.iter().any(|tcp| tcp.rst && tcp.destination_port == self.port)
     }
@@ -43,7 +43,7 @@ impl Connection {
 
 fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -> Vec<TcpHeader> {
     let frame = build(|frame| segment.write(frame, data));
-    rig.exchange(&frame).iter().filter_map(|reply| tcp(reply)).collect()
+    rig.exchange(&frame).iter().filter_map(|reply| tcp_header(reply)).collect()
 }
 
 #[test]
@@ -80,9 +80,9 @@ fn incomplete_handshakes_block_no_new_connection_and_time_out() {
     let mut rig = Rig::new();
     (2000..2067).for_each(|port| _ = Connection::open(&mut rig, 2, port));
     rig.now.0 += 60 * Nanos::SECOND.0;
-    rig.sent();
+    rig.take_sent();
     rig.now.0 += 60 * Nanos::SECOND.0;
-    assert_eq!(rig.sent(), []);
+    assert_eq!(rig.take_sent(), []);
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn only_complete_queries_extend_the_timeout() {
         assert_eq!(slow_client.send(&mut rig, &[1]), second < 10, "after {second} s");
         assert!(active_client.send(&mut rig, QUERY));
         rig.now.0 += Nanos::SECOND.0;
-        rig.sent();
+        rig.take_sent();
     }
 }
 
@@ -116,7 +116,7 @@ fn pipelined_queries_wait_for_earlier_responses() {
     assert_eq!(rig.dns.questions.slots(), 16);
     for _ in 0..67 {
         rig.dns.answers.push(rig.dns.questions.pop().unwrap()).unwrap();
-        rig.sent();
+        rig.take_sent();
     }
     assert!(rig.dns.questions.is_empty());
 }

@@ -26,7 +26,7 @@ use crate::dns::gateway_channel::{self, DnsServerEnd};
 
 const GATEWAY: PortId = PortId(7);
 const INGRESS_PORT: PortId = PortId(3);
-const GEOMETRY: Geometry = Geometry { owners: 2, small: 1031, runs: 5 };
+const ARENA_GEOMETRY: Geometry = Geometry { owners: 2, small: 1031, runs: 5 };
 
 fn gateway_config() -> GatewayConfig {
     GatewayConfig {
@@ -42,7 +42,7 @@ struct Rig {
     commands: Sender<Command>,
     counters: Arc<Counters>,
     pool: Pool,
-    punt: Producer<Punted>,
+    punt_ring: Producer<Punted>,
     memberships: Consumer<MembershipEvent>,
     to_worker: Consumer<WorkerMessage>,
     dns: DnsServerEnd,
@@ -51,9 +51,9 @@ struct Rig {
 
 impl Rig {
     fn new() -> Self {
-        let mut pools = Arena::create(GEOMETRY).unwrap();
+        let mut pools = Arena::create(ARENA_GEOMETRY).unwrap();
         let (host, pool) = (pools.remove(1), pools.remove(0));
-        let (punt, punted) = RingBuffer::new(1024);
+        let (punt_ring, punted) = RingBuffer::new(1024);
         let (ring, to_worker) = RingBuffer::new(BATCH);
         let (commands, receiver) = channel();
         let (sender, events) = event_channel();
@@ -64,7 +64,7 @@ impl Rig {
         stack.output.dns_channel = Some(client_end);
         let (memberships, counters, now) = (events.ring, Arc::default(), Nanos::SECOND);
         let mut rig =
-            Self { stack, commands, counters, pool, punt, memberships, to_worker, dns, now };
+            Self { stack, commands, counters, pool, punt_ring, memberships, to_worker, dns, now };
         rig.join(GATEWAY);
         rig
     }
@@ -79,11 +79,11 @@ impl Rig {
         self.pool.collect();
         let mut packet = Packet::holding(&mut self.pool, port, frame).unwrap();
         packet.offload = offload;
-        self.punt.push(Punted { from: INGRESS_PORT, packet }).unwrap();
+        self.punt_ring.push(Punted { from: INGRESS_PORT, packet }).unwrap();
     }
 
     /// The frames that the stack has sent, each with its port.
-    fn sent(&mut self) -> Vec<(PortId, Vec<u8>)> {
+    fn take_sent(&mut self) -> Vec<(PortId, Vec<u8>)> {
         while self.stack.poll_once(self.now) {}
         let mut frames = Vec::new();
         while let Ok(WorkerMessage::Walk(packet)) = self.to_worker.pop() {
@@ -96,7 +96,7 @@ impl Rig {
     /// Punts one frame without offloads, and returns the replies.
     fn exchange(&mut self, frame: &[u8]) -> Vec<Vec<u8>> {
         self.punt(GATEWAY, frame, Offload::PLAIN);
-        let sent = self.sent();
+        let sent = self.take_sent();
         assert!(sent.iter().all(|(port, _)| *port == GATEWAY));
         sent.into_iter().map(|(_, frame)| frame).collect()
     }
@@ -104,10 +104,10 @@ impl Rig {
     /// Punts a frame to the gateway with this offload state, and counts the replies.
     fn count_replies(&mut self, frame: &[u8], offload: Offload) -> usize {
         self.punt(GATEWAY, frame, offload);
-        self.sent().len()
+        self.take_sent().len()
     }
 
-    fn dropped(&self, reason: dataplane::drops::Reason) -> u64 {
+    fn drop_count(&self, reason: dataplane::drops::Reason) -> u64 {
         self.counters.drops.of(reason).read()
     }
 }
@@ -118,26 +118,26 @@ impl Drop for Rig {
         if std::thread::panicking() {
             return;
         }
-        self.sent();
-        self.stack.leave_all();
+        self.take_sent();
+        self.stack.remove_networks();
         self.stack.poll_once(self.now);
         self.pool.collect();
-        let free_frames = (GEOMETRY.small, GEOMETRY.runs);
+        let free_frames = (ARENA_GEOMETRY.small, ARENA_GEOMETRY.runs);
         assert_eq!((self.pool.free(), self.stack.output.pool.free()), (free_frames, free_frames));
     }
 }
 
 #[test]
 fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
-    let mut pools = Arena::create(GEOMETRY).unwrap();
+    let mut pools = Arena::create(ARENA_GEOMETRY).unwrap();
     let (host_pool, mut pool) = (pools.remove(1), pools.remove(0));
     assert_eq!(host_pool.owner(), WorkerId(1));
     let mut wiring = Wiring::new().unwrap();
     let mut punt_ring = wiring.way();
     let (ring, mut to_worker) = RingBuffer::new(BATCH);
-    let Wiring { mut poll, bell, .. } = Wiring::new().unwrap();
+    let Wiring { mut poll, waker, .. } = Wiring::new().unwrap();
     let mut host =
-        Host::start(wiring, host_pool, ring, Arc::clone(&bell), None, Instant::now()).unwrap();
+        Host::start(wiring, host_pool, ring, Arc::clone(&waker), None, Instant::now()).unwrap();
     host.join(GATEWAY, gateway_config());
     for _ in 0..3 {
         let packet = Packet::holding(&mut pool, GATEWAY, &frames::syn(4)).unwrap();
@@ -146,7 +146,7 @@ fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
         let deadline = Instant::now() + Duration::from_secs(10);
         while to_worker.is_empty() {
             assert!(Instant::now() < deadline, "no reply");
-            let sleep_guard = bell.prepare();
+            let sleep_guard = waker.prepare();
             if to_worker.is_empty() {
                 let timeout = Some(Duration::from_secs(1));
                 poll.poll(&mut mio::Events::with_capacity(1), timeout).unwrap();
@@ -172,7 +172,7 @@ fn flush_completes_when_the_worker_has_taken_the_frames() {
     rig.commands.send(Command::Flush(flush_sender)).unwrap();
     while rig.stack.poll_once(rig.now) {}
     assert_eq!(flush_receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
-    assert_eq!(rig.sent().len(), 1);
+    assert_eq!(rig.take_sent().len(), 1);
     rig.stack.poll_once(rig.now);
     assert_eq!(flush_receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected));
 }

@@ -14,7 +14,7 @@ use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 fn respond(rig: &mut Rig, client: GatewayClient) -> Vec<(PortId, Vec<u8>)> {
     let response = GatewayMessage { visitor: client, message: b"an answer".to_vec() };
     rig.dns.answers.push(response).unwrap();
-    rig.sent()
+    rig.take_sent()
 }
 
 #[test]
@@ -50,8 +50,8 @@ fn dns_queries_are_dropped_if_corrupt_or_if_the_queue_is_full() {
     for _ in 0..1031 {
         assert_eq!(rig.exchange(&valid_query).len(), 0);
     }
-    assert_eq!(rig.dropped(dataplane::drops::HANDOFF_FULL), 7);
-    assert_eq!(rig.dropped(drops::PUNT_LIMIT), 0);
+    assert_eq!(rig.drop_count(dataplane::drops::HANDOFF_FULL), 7);
+    assert_eq!(rig.drop_count(drops::PUNT_LIMIT), 0);
     assert_eq!(rig.dns.questions.slots(), 1024);
 }
 

@@ -4,7 +4,7 @@ use config::service::{BackendTarget, Service};
 use etherparse::{NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
 use pipelines::tables::conntrack::snat::SnatAddress;
 
-use super::frames::{CLIENT, CLIENT_MAC, GATEWAY_MAC};
+use super::frames::{CLIENT_IP, CLIENT_MAC, GATEWAY_MAC};
 use super::*;
 use crate::health::{CheckFailure, CheckResult, CheckResults, Target};
 use crate::host_stack::HealthWatch;
@@ -20,7 +20,7 @@ fn target(host: u8, health: serde_json::Value) -> Target {
     let service = serde_json::json!({
         "name": "s", "network": "web", "ports": [{ "target": 80 }], "health": health,
     });
-    let [a, b, c, _] = CLIENT;
+    let [a, b, c, _] = CLIENT_IP;
     Target {
         backend: BackendTarget::Endpoint(format!("e{host}")),
         at: ([a, b, c, host], 80).into(),
@@ -66,9 +66,9 @@ fn run_checks(
     let mut checks = Vec::new();
     for now in 0..milliseconds {
         rig.now = Nanos(rig.now.0 + 1_000_000);
-        for (port, frame) in rig.sent() {
+        for (port, frame) in rig.take_sent() {
             assert_eq!(port, GATEWAY);
-            if let Some(syn) = frames::tcp(&frame).filter(|tcp| tcp.syn) {
+            if let Some(syn) = frames::tcp_header(&frame).filter(|tcp| tcp.syn) {
                 assert!(!SnatAddress::Own.has(syn.source_port), "that port is for client SNAT");
                 checks.push((now, frame[frames::L3 + 19]));
             }
@@ -101,7 +101,7 @@ fn tcp_and_http_checks_report_each_kind_of_failure() {
     ];
     for (health, backend, ailment) in cases {
         let (mut rig, results) = (Rig::new(), CheckResults::default());
-        let target = target(CLIENT[3], health);
+        let target = target(CLIENT_IP[3], health);
         let initial_watch = watch(vec![target.clone()], &results);
         let checks = run_checks(&mut rig, Some(initial_watch), backend, 10_000);
         assert!((4..=5).contains(&checks.len()), "{backend:?}: {checks:?}");
@@ -127,8 +127,8 @@ fn checks_are_spread_evenly_over_the_interval() {
     let checks = run_checks(&mut rig, Some(watch(targets, &results)), Backend::Accepts(""), 1000);
     assert_eq!(checks.len(), 249, "one check per backend");
     for tenth in 0..10 {
-        let count = checks.iter().filter(|(now, _)| now / 100 == tenth).count();
-        assert!((23..=27).contains(&count), "{count} in tenth {tenth}");
+        let check_count = checks.iter().filter(|(now, _)| now / 100 == tenth).count();
+        assert!((23..=27).contains(&check_count), "{check_count} in tenth {tenth}");
     }
 }
 
@@ -136,14 +136,14 @@ fn checks_are_spread_evenly_over_the_interval() {
 fn timeouts_are_ignored_while_the_gateway_is_flooded() {
     let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "100ms", "fall": 1 });
-    let health_watch = watch(vec![target(CLIENT[3], health)], &results);
+    let health_watch = watch(vec![target(CLIENT_IP[3], health)], &results);
     rig.commands.send(Command::Watch(GATEWAY, health_watch)).unwrap();
     for _ in 0..1000 {
         rig.now = Nanos(rig.now.0 + 1_000_000);
         for _ in 0..5 {
             rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
         }
-        rig.sent();
+        rig.take_sent();
     }
     assert!(results.take().is_empty());
     run_checks(&mut rig, None, Backend::Silent, 1000);

@@ -14,7 +14,7 @@ use crate::testing::Namespace;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timers of neighbours, in the namespace's `/proc/sys/net/*/neigh/NAME`.
-const TIMERS: [(&str, &str); 5] = [
+const NEIGHBOR_TIMERS: [(&str, &str); 5] = [
     ("base_reachable_time_ms", "300"),
     ("interval_probe_time_ms", "200"),
     ("delay_first_probe_time", "0"),
@@ -45,7 +45,7 @@ impl Lan {
     fn create_device(&self) {
         let peer = format!("peer name wire netns {}", self.routers.name);
         self.host.ip(&format!("link add eth0 address 02:00:00:00:00:01 type veth {peer}"));
-        for (timer, value) in TIMERS {
+        for (timer, value) in NEIGHBOR_TIMERS {
             self.host.sysctl(&format!("ipv4/neigh/eth0/{timer}"), value);
             self.host.sysctl(&format!("ipv6/neigh/eth0/{timer}"), value);
         }
@@ -63,7 +63,7 @@ impl Lan {
         ));
     }
 
-    fn set(&mut self, id: u16, address: &str) {
+    fn set_peer(&mut self, id: u16, address: &str) {
         self.monitor.set(PortId(id), ip(address));
     }
 
@@ -143,7 +143,7 @@ fn peer_routes_follow_the_kernel_routing_table() {
         (4, "2001:db8:1::1", &[2, 3]),
         (5, "203.0.113.1", &[3]),
     ] {
-        lan.set(id, address);
+        lan.set_peer(id, address);
         lan.expect_via(id, macs);
     }
     // A more specific route, a blackhole, and no route.
@@ -177,7 +177,7 @@ fn nexthop_objects_resolve_with_and_without_compat_mode() {
     lan.host.ip("nexthop add id 1 via 192.0.2.2 dev eth0; nexthop add id 2 via 192.0.2.3 dev eth0");
     lan.host.ip("nexthop add id 3 group 1/2");
     lan.host.ip("route add 198.51.100.0/24 nhid 3");
-    lan.set(1, "198.51.100.1");
+    lan.set_peer(1, "198.51.100.1");
     lan.expect_via(1, &[2, 3]);
     lan.host.ip("nexthop replace id 3 group 1");
     lan.expect_via(1, &[2]);
@@ -193,8 +193,8 @@ fn nexthop_objects_resolve_with_and_without_compat_mode() {
 fn failed_or_changed_neighbours_are_detected_without_traffic() {
     let mut lan = Lan::new();
     lan.host.ip("route add 198.51.100.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3");
-    lan.set(1, "198.51.100.1");
-    lan.set(2, "192.0.2.2");
+    lan.set_peer(1, "198.51.100.1");
+    lan.set_peer(2, "192.0.2.2");
     lan.expect_via(1, &[2, 3]);
     lan.routers.ip("link set r2 down");
     lan.expect_via(1, &[3]);
@@ -209,7 +209,7 @@ fn failed_or_changed_neighbours_are_detected_without_traffic() {
     // The neighbour table is flushed.
     lan.host.ip("neigh flush dev eth0");
     lan.expect(1, |route| *route == via(&[0x43, 0x44]));
-    lan.set(3, "192.0.2.3");
+    lan.set_peer(3, "192.0.2.3");
     lan.expect_via(3, &[0x44]);
     assert_eq!(lan.managed(), ["192.0.2.2", "192.0.2.3"].map(ip).into());
     // A permanent entry is not managed by heddle.
@@ -226,7 +226,7 @@ fn failed_or_changed_neighbours_are_detected_without_traffic() {
 #[test]
 fn peer_is_unreachable_while_the_device_is_down_or_missing() {
     let mut lan = Lan::new();
-    lan.set(1, "192.0.2.2");
+    lan.set_peer(1, "192.0.2.2");
     lan.expect_via(1, &[2]);
     lan.routers.ip("link set wire down");
     lan.expect_error(1, "the route uses device eth0, which is down");
@@ -248,8 +248,8 @@ fn peer_is_unreachable_while_the_device_is_down_or_missing() {
 #[test]
 fn managed_neighbours_survive_a_restart_and_are_adopted() {
     let mut lan = Lan::new();
-    lan.set(1, "192.0.2.2");
-    lan.set(2, "192.0.2.3");
+    lan.set_peer(1, "192.0.2.2");
+    lan.set_peer(2, "192.0.2.3");
     lan.expect_via(1, &[2]);
     lan.expect_via(2, &[3]);
 
@@ -257,7 +257,7 @@ fn managed_neighbours_survive_a_restart_and_are_adopted() {
     lan.monitor = open_monitor(&lan.host, Vec::new());
     lan.routes.clear();
     assert_eq!(lan.managed(), ["192.0.2.2", "192.0.2.3"].map(ip).into());
-    lan.set(2, "192.0.2.3");
+    lan.set_peer(2, "192.0.2.3");
     lan.expect_via(2, &[3]);
     assert_eq!(lan.managed(), [ip("192.0.2.3")].into());
     let monitor = std::mem::replace(&mut lan.monitor, open_monitor(&lan.host, Vec::new()));
@@ -297,7 +297,7 @@ fn external_hosts_resolve_only_through_single_next_hop_routes() {
 #[test]
 fn neighbour_marked_managed_by_the_old_process_during_hot_restart_is_released() {
     let mut lan = Lan::new();
-    lan.set(1, "192.0.2.3");
+    lan.set_peer(1, "192.0.2.3");
     lan.expect_via(1, &[3]);
     lan.with_netlink(|netlink, index| netlink.keep_neighbor(index, ip("192.0.2.2"))).unwrap();
     lan.host.ip("route add default via 192.0.2.2");

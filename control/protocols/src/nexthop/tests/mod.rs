@@ -24,7 +24,7 @@ struct MockKernel {
     links: BTreeMap<u32, Link>,
     routes: BTreeMap<IpAddr, Result<Route, NoRoute>>,
     neighbors: BTreeMap<IpAddr, Resolution>,
-    managed: BTreeSet<(u32, IpAddr)>,
+    managed_neighbors: BTreeSet<(u32, IpAddr)>,
     /// The number of requests that the mock still answers before it starts to time out.
     remaining_requests: Option<usize>,
     route_lookups: usize,
@@ -90,19 +90,19 @@ impl Kernel for MockKernel {
     fn keep(&mut self, device: u32, address: IpAddr) -> Result<Resolution, Error> {
         self.count_request()?;
         self.neighbor_lookups += 1;
-        self.managed.insert((device, address));
+        self.managed_neighbors.insert((device, address));
         Ok(self.neighbors.get(&address).copied().unwrap_or(Resolution::Pending))
     }
 
     fn release(&mut self, device: u32, address: IpAddr) -> Result<(), Error> {
         self.count_request()?;
-        self.managed.remove(&(device, address));
+        self.managed_neighbors.remove(&(device, address));
         Ok(())
     }
 
     fn kept(&mut self, device: u32) -> Result<Vec<IpAddr>, Error> {
         self.count_request()?;
-        let on_device = self.managed.iter().filter(|(index, _)| *index == device);
+        let on_device = self.managed_neighbors.iter().filter(|(index, _)| *index == device);
         Ok(on_device.map(|(_, address)| *address).collect())
     }
 }
@@ -125,14 +125,14 @@ fn errors(updates: Vec<(PortId, PeerRoute)>) -> Vec<(u16, String)> {
     updates.into_iter().map(|(id, route)| (id.0, route.unwrap_err().to_string())).collect()
 }
 
-fn changes(change: impl FnOnce(&mut Changes)) -> RouteEvents {
+fn route_events(change: impl FnOnce(&mut Changes)) -> RouteEvents {
     let mut changes = Changes::default();
     change(&mut changes);
     RouteEvents::Of(changes)
 }
 
-fn neighbor(address: &str) -> RouteEvents {
-    changes(|changes| changes.neighbors.extend([(ETH0, ip(address))]))
+fn neighbor_event(address: &str) -> RouteEvents {
+    route_events(|changes| changes.neighbors.extend([(ETH0, ip(address))]))
 }
 
 #[test]
@@ -151,13 +151,13 @@ fn next_hops_are_the_on_link_peer_or_its_sorted_gateways() {
     let expected = [(PortId(7), via(&[1])), (PortId(8), via(&[2, 3])), (PortId(9), via(&[2]))];
     assert_eq!(updates, expected);
     let gateways = ["192.0.2.1", "2001:db8::2", "2001:db8::3"];
-    assert_eq!(kernel.managed, gateways.map(|gateway| (ETH0, ip(gateway))).into());
+    assert_eq!(kernel.managed_neighbors, gateways.map(|gateway| (ETH0, ip(gateway))).into());
     // Without events there are no lookups and no changes.
     kernel.remaining_requests = Some(0);
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
     kernel.remaining_requests = None;
     resolver.clear(&mut kernel).unwrap();
-    assert!(kernel.managed.is_empty());
+    assert!(kernel.managed_neighbors.is_empty());
 }
 
 #[test]
@@ -180,14 +180,14 @@ fn unreachable_peer_reports_the_reason() {
     assert_eq!(updates, (1..).zip(expected.map(str::to_owned)).collect::<Vec<_>>());
     // The kernel's retry of a failed neighbour is not reported.
     kernel.neighbors.insert(ip("192.0.2.9"), Resolution::Pending);
-    resolver.hear(&neighbor("192.0.2.9"));
+    resolver.hear(&neighbor_event("192.0.2.9"));
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
     kernel.add_neighbor("192.0.2.9", 9);
-    resolver.hear(&neighbor("192.0.2.9"));
+    resolver.hear(&neighbor_event("192.0.2.9"));
     assert_eq!(resolver.tend(&mut kernel).unwrap(), [(PortId(4), via(&[9]))]);
     // The device disappears.
     kernel.links.remove(&ETH0);
-    resolver.hear(&changes(|changes| changes.links.extend([ETH0])));
+    resolver.hear(&route_events(|changes| changes.links.extend([ETH0])));
     let updates = errors(resolver.tend(&mut kernel).unwrap());
     assert_eq!(updates.len(), 5);
     assert!(updates.iter().all(|(_, message)| message == "there is no device eth0"), "{updates:?}");
@@ -206,22 +206,22 @@ fn changing_a_peer_address_replaces_its_managed_neighbour_entry() {
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
     resolver.set(PortId(1), ip("192.0.2.2"));
     assert_eq!(resolver.tend(&mut kernel).unwrap(), [(PortId(1), via(&[2]))]);
-    assert_eq!(kernel.managed, [(ETH0, ip("192.0.2.2"))].into());
+    assert_eq!(kernel.managed_neighbors, [(ETH0, ip("192.0.2.2"))].into());
     resolver.remove(PortId(1));
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
-    assert!(kernel.managed.is_empty());
+    assert!(kernel.managed_neighbors.is_empty());
 }
 
 #[test]
 fn managed_neighbours_of_a_previous_process_are_adopted_or_released() {
     let mut kernel = MockKernel::new();
     kernel.add_route("192.0.2.1", &[(ETH0, None)]);
-    kernel.managed =
+    kernel.managed_neighbors =
         [(ETH0, ip("192.0.2.1")), (ETH0, ip("192.0.2.2")), (ETH1, ip("192.0.2.3"))].into();
     let mut resolver = resolver();
     resolver.set(PortId(1), ip("192.0.2.1"));
     resolver.tend(&mut kernel).unwrap();
-    assert_eq!(kernel.managed, [(ETH0, ip("192.0.2.1")), (ETH1, ip("192.0.2.3"))].into());
+    assert_eq!(kernel.managed_neighbors, [(ETH0, ip("192.0.2.1")), (ETH1, ip("192.0.2.3"))].into());
 }
 
 #[test]
@@ -236,21 +236,21 @@ fn lookups_are_one_per_peer_and_one_per_gateway() {
     assert_eq!(resolver.tend(&mut kernel).unwrap().len(), 2000);
     assert_eq!((kernel.route_lookups, kernel.neighbor_lookups), (2000, 1));
     // A new route causes one lookup for each peer in its prefix.
-    let route = changes(|changes| changes.routes.extend([(ip("198.51.3.7"), 24)]));
+    let route = route_events(|changes| changes.routes.extend([(ip("198.51.3.7"), 24)]));
     resolver.hear(&route);
     resolver.hear(&route);
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
     assert_eq!((kernel.route_lookups, kernel.neighbor_lookups), (2250, 1));
     // A gateway's new MAC address changes all routes with one lookup.
     kernel.add_neighbor("192.0.2.1", 2);
-    resolver.hear(&neighbor("192.0.2.1"));
+    resolver.hear(&neighbor_event("192.0.2.1"));
     let updates = resolver.tend(&mut kernel).unwrap();
     assert!(updates.len() == 2000 && updates.iter().all(|(_, route)| *route == via(&[2])));
     assert_eq!((kernel.route_lookups, kernel.neighbor_lookups), (2250, 2));
     // A new device causes no lookups; a loss of carrier does.
     for (carrier, lookups) in [(true, 2250), (false, 4250)] {
         kernel.set_link(9, "eth9", carrier);
-        resolver.hear(&changes(|changes| changes.links.extend([9])));
+        resolver.hear(&route_events(|changes| changes.links.extend([9])));
         assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
         assert_eq!(kernel.route_lookups, lookups);
     }

@@ -29,7 +29,7 @@ fn event() -> impl Strategy<Value = Event> {
     let index = || select(vec![ETH0, ETH1, 4]);
     let gateway = || select(GATEWAYS.to_vec());
     let hop = (index(), proptest::option::of(gateway()));
-    let answer = prop_oneof![
+    let resolution = prop_oneof![
         Just(Resolution::Pending),
         Just(Resolution::Silent),
         (1..4u8).prop_map(|last| Resolution::At(mac(last)))
@@ -39,7 +39,7 @@ fn event() -> impl Strategy<Value = Event> {
         (1..6u16, select(PEERS.to_vec())).prop_map(|(id, to)| Event::Set(id, to)),
         (1..6u16).prop_map(Event::Remove),
         (select(PEERS.to_vec()), vec(hop, 0..4)).prop_map(|(to, hops)| Event::Route(to, hops)),
-        (gateway(), answer).prop_map(|(address, answer)| Event::Answer(address, answer)),
+        (gateway(), resolution).prop_map(|(address, answer)| Event::Answer(address, answer)),
         (index(), proptest::option::of(link)).prop_map(|(index, link)| Event::Link(index, link)),
         Just(Event::Overrun),
         (0..20usize).prop_map(Event::RunTimers),
@@ -77,29 +77,29 @@ impl Simulation {
                 if hops.is_empty() {
                     self.kernel.routes.remove(&ip(to));
                 }
-                self.resolver.hear(&changes(|changes| changes.routes.extend([(ip(to), 32)])));
+                self.resolver.hear(&route_events(|changes| changes.routes.extend([(ip(to), 32)])));
             }
             Event::Answer(address, answer) => {
                 self.kernel.neighbors.insert(ip(address), answer);
                 let neighbors = [ETH0, ETH1, 4].map(|index| (index, ip(address)));
-                self.resolver.hear(&changes(|changes| changes.neighbors.extend(neighbors)));
+                self.resolver.hear(&route_events(|changes| changes.neighbors.extend(neighbors)));
             }
-            Event::Link(index, link) => self.link(index, link),
+            Event::Link(index, link) => self.set_link(index, link),
             Event::Overrun => self.resolver.hear(&RouteEvents::OfAny),
-            Event::RunTimers(remaining_requests) => self.tend(Some(remaining_requests)),
+            Event::RunTimers(remaining_requests) => self.run_resolver(Some(remaining_requests)),
         }
     }
 
-    fn link(&mut self, index: u32, link: Option<(&'static str, bool)>) {
+    fn set_link(&mut self, index: u32, link: Option<(&'static str, bool)>) {
         let links = &mut self.kernel.links;
         match link {
             None => {
                 links.remove(&index);
                 // The device's neighbours are removed too, with events.
                 let (remaining, removed) =
-                    self.kernel.managed.iter().partition(|(device, _)| *device != index);
-                self.kernel.managed = remaining;
-                self.resolver.hear(&changes(|changes| changes.neighbors = removed));
+                    self.kernel.managed_neighbors.iter().partition(|(device, _)| *device != index);
+                self.kernel.managed_neighbors = remaining;
+                self.resolver.hear(&route_events(|changes| changes.neighbors = removed));
             }
             Some((name, _))
                 if links.values().any(|link| link.name == name && link.index != index) =>
@@ -108,10 +108,10 @@ impl Simulation {
             }
             Some((name, carrier)) => self.kernel.set_link(index, name, carrier),
         }
-        self.resolver.hear(&changes(|changes| changes.links.extend([index])));
+        self.resolver.hear(&route_events(|changes| changes.links.extend([index])));
     }
 
-    fn tend(&mut self, remaining_requests: Option<usize>) {
+    fn run_resolver(&mut self, remaining_requests: Option<usize>) {
         self.kernel.remaining_requests = remaining_requests;
         self.reported_routes.extend(self.resolver.tend(&mut self.kernel).into_iter().flatten());
         self.kernel.remaining_requests = None;
@@ -126,7 +126,7 @@ proptest! {
         for event in events {
             simulation.apply(event);
         }
-        simulation.tend(None);
+        simulation.run_resolver(None);
         let (mut kernel, mut fresh_resolver) = (simulation.kernel.clone(), resolver());
         for (id, address) in &simulation.peers {
             fresh_resolver.set(*id, *address);
@@ -141,8 +141,8 @@ proptest! {
             }
         }
         prop_assert_eq!(&simulation.reported_routes, &expected);
-        prop_assert_eq!(&simulation.kernel.managed, &kernel.managed);
+        prop_assert_eq!(&simulation.kernel.managed_neighbors, &kernel.managed_neighbors);
         simulation.resolver.clear(&mut simulation.kernel).unwrap();
-        prop_assert!(simulation.kernel.managed.is_empty(), "{:?}", simulation.kernel.managed);
+        prop_assert!(simulation.kernel.managed_neighbors.is_empty(), "{:?}", simulation.kernel.managed_neighbors);
     }
 }

@@ -92,7 +92,7 @@ impl Topology {
     }
 
     /// Runs `work` with a prober of the path, in the host's namespace.
-    fn probe(&self, work: impl AsyncFnOnce(&Prober) + Send) {
+    fn with_prober(&self, work: impl AsyncFnOnce(&Prober) + Send) {
         self.host.run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async { work(&self.open_prober(67)).await });
@@ -123,7 +123,7 @@ async fn wait_for(prober: &Prober, mtu: u16, state: State) {
 fn mtu_changes_are_detected_with_and_without_icmp_errors() {
     for (is_v4, is_routed) in [(true, true), (true, false), (false, true), (false, false)] {
         let topology = Topology::new(is_v4, is_routed);
-        topology.probe(async |prober| {
+        topology.with_prober(async |prober| {
             wait_for(prober, 1500, State::Complete).await;
             let path_mtu = if is_v4 { 1237 } else { 1433 };
             topology.set_path_mtu(path_mtu);
@@ -140,7 +140,7 @@ fn mtu_changes_are_detected_with_and_without_icmp_errors() {
 fn too_big_for_a_tunnel_packet_lowers_the_mtu_and_is_confirmed() {
     for is_v4 in [true, false] {
         let topology = Topology::new(is_v4, true);
-        topology.probe(async |prober| {
+        topology.with_prober(async |prober| {
             wait_for(prober, 1500, State::Complete).await;
             topology.set_path_mtu(1400);
             topology.send_datagram(1500);
@@ -157,7 +157,7 @@ fn peer_that_ignores_echo_gets_the_mtu_from_icmp_errors() {
         let file = if is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
         topology.peer.sysctl(file, "1");
         topology.set_path_mtu(1400);
-        topology.probe(async |prober| {
+        topology.with_prober(async |prober| {
             // The router sends ICMP errors for the probes themselves.
             wait_for(prober, 1400, State::Unanswered).await;
             assert_eq!(prober.status(PEER).unwrap().counts.answered, 0);
@@ -168,7 +168,7 @@ fn peer_that_ignores_echo_gets_the_mtu_from_icmp_errors() {
 #[test]
 fn echo_replies_for_other_processes_are_ignored() {
     let topology = Topology::new(true, false);
-    topology.probe(async |prober| {
+    topology.with_prober(async |prober| {
         wait_for(prober, 1500, State::Complete).await;
         wait_for(&topology.open_prober(257), 1500, State::Complete).await;
         let wait_for_replies = async {

@@ -112,7 +112,7 @@ fn icmp_error_affects_only_the_quoted_path() {
     }
     sim.scheduler.on_message(Err(icmp::Ignored::Quote), sim.now);
     sim.scheduler.on_message(Err(icmp::Ignored::Checksum), sim.now);
-    assert_eq!(sim.scheduler.ignored, Ignored { replies: 0, quotes: 4, damaged: 1 });
+    assert_eq!(sim.scheduler.ignored_icmp, Ignored { replies: 0, quotes: 4, damaged: 1 });
     assert!(sim.changes().is_empty());
     sim.scheduler.on_message(too_big(quote(address(3), 4789)), sim.now);
     let [PathChange { peer: PortId(3), mtu: 1400, .. }] = sim.changes()[..] else { panic!() };
@@ -129,9 +129,9 @@ fn replies_with_a_wrong_source_or_identifier_are_ignored() {
     for (peer, identifier) in [(1, IDENTIFIER), (0, IDENTIFIER + 1), (9, IDENTIFIER)] {
         sim.reply(address(peer), icmp::Probe { identifier, ..probes[0] });
     }
-    assert_eq!(sim.scheduler.ignored.replies, 3);
+    assert_eq!(sim.scheduler.ignored_icmp.replies, 3);
     sim.reply(address(0), probes[0]);
-    assert_eq!(sim.scheduler.ignored.replies, 3);
+    assert_eq!(sim.scheduler.ignored_icmp.replies, 3);
 }
 
 #[test]

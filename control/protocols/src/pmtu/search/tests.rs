@@ -20,7 +20,7 @@ const LIMITS: Limits = Limits { base: 1200, most: 9216 };
 
 /// The longest time that the reported MTU may be too large: the confirmation interval, four minimum
 /// timeouts and a round trip.
-const MAX_EXCESS: Duration = Duration::from_millis(1500 + 4 * 250 + 10);
+const MAX_OVERESTIMATE: Duration = Duration::from_millis(1500 + 4 * 250 + 10);
 
 struct Simulation {
     search: Search,
@@ -29,11 +29,11 @@ struct Simulation {
     sends_too_big: bool,
     answers_probes: bool,
     /// The loss rate, per 1,000 probes.
-    loss: u64,
+    loss_per_mille: u64,
     replies: VecDeque<(Instant, Probe)>,
     random: SmallRng,
-    excess_since: Option<Instant>,
-    longest_excess: Duration,
+    too_high_since: Option<Instant>,
+    max_overestimate: Duration,
 }
 
 impl Simulation {
@@ -45,16 +45,16 @@ impl Simulation {
             path_mtu,
             sends_too_big: false,
             answers_probes: true,
-            loss: 0,
+            loss_per_mille: 0,
             replies: VecDeque::new(),
             random: SmallRng::seed_from_u64(67),
-            excess_since: None,
-            longest_excess: Duration::ZERO,
+            too_high_since: None,
+            max_overestimate: Duration::ZERO,
         }
     }
 
     /// A completed search on an Ethernet device.
-    fn completed(path_mtu: u16) -> Self {
+    fn converged(path_mtu: u16) -> Self {
         let mut sim = Self::new(path_mtu, Limits { base: 1200, most: 1500 });
         sim.run_to_completion();
         sim
@@ -66,7 +66,7 @@ impl Simulation {
                 let quoted = QuotedPacket::Probe(probe.sequence);
                 self.search.too_big(quoted, self.path_mtu.into(), self.now);
             }
-        } else if self.answers_probes && self.random.next_u64() % 1000 >= self.loss {
+        } else if self.answers_probes && self.random.next_u64() % 1000 >= self.loss_per_mille {
             self.replies.push_back((self.now + ROUND_TRIP, probe));
         }
     }
@@ -77,7 +77,7 @@ impl Simulation {
         let next_event =
             reply_time.map_or(self.search.due(), |arrival| arrival.min(self.search.due()));
         self.now = self.now.max(next_event.min(end));
-        self.track_excess();
+        self.track_overestimate();
         if next_event > end {
             return false;
         }
@@ -89,17 +89,17 @@ impl Simulation {
         for probe in self.search.poll(self.now, &mut || self.random.next_u64()) {
             self.send(probe);
         }
-        self.track_excess();
+        self.track_overestimate();
         true
     }
 
-    fn track_excess(&mut self) {
+    fn track_overestimate(&mut self) {
         if self.search.mtu() <= self.path_mtu || !self.answers_probes {
-            self.excess_since = None;
+            self.too_high_since = None;
             return;
         }
-        let since = *self.excess_since.get_or_insert(self.now);
-        self.longest_excess = self.longest_excess.max(self.now - since);
+        let since = *self.too_high_since.get_or_insert(self.now);
+        self.max_overestimate = self.max_overestimate.max(self.now - since);
     }
 
     /// Advances the clock, and returns the number of probes sent.
@@ -123,7 +123,7 @@ impl Simulation {
         self.search.too_big(QuotedPacket::Datagram(length), mtu, self.now)
     }
 
-    fn reported(&self) -> (u16, State) {
+    fn mtu_and_state(&self) -> (u16, State) {
         (self.search.mtu(), self.search.state())
     }
 }
@@ -131,9 +131,9 @@ impl Simulation {
 #[test]
 fn device_mtu_is_confirmed_with_two_probes() {
     let mut sim = Simulation::new(9216, LIMITS);
-    assert_eq!(sim.reported(), (9216, State::Base));
+    assert_eq!(sim.mtu_and_state(), (9216, State::Base));
     assert_eq!(sim.run_to_completion(), ROUND_TRIP);
-    assert_eq!(sim.reported(), (9216, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (9216, State::Complete));
     assert_eq!(sim.search.counts().sent, 2);
     assert_eq!(sim.search.confirmed(), Some(sim.now));
     assert_eq!(sim.search.round_trip(), Some(ROUND_TRIP));
@@ -151,18 +151,18 @@ fn smaller_path_mtu_is_found_exactly() {
             let limits = Limits { most: device_mtu, ..LIMITS };
             let mut sim = Simulation { sends_too_big, ..Simulation::new(path_mtu, limits) };
             let elapsed = sim.run_to_completion();
-            assert_eq!(sim.reported(), (path_mtu, State::Complete));
+            assert_eq!(sim.mtu_and_state(), (path_mtu, State::Complete));
             let (max_millis, max_probes) = if sends_too_big { (10, 30) } else { (7000, 250) };
             assert!(elapsed < Duration::from_millis(max_millis), "{path_mtu}: {elapsed:?}");
             assert!(sim.search.counts().sent < max_probes, "{:?}", sim.search.counts());
-            assert!(sim.longest_excess <= MAX_EXCESS, "{:?}", sim.longest_excess);
+            assert!(sim.max_overestimate <= MAX_OVERESTIMATE, "{:?}", sim.max_overestimate);
         }
     }
 }
 
 #[test]
 fn only_plausible_too_big_errors_lower_the_mtu() {
-    let mut sim = Simulation::completed(1500);
+    let mut sim = Simulation::converged(1500);
     // Rejected: below the base, not below the current MTU, for a packet that fits, or above 64 KiB.
     for (length, mtu) in [(1500, 1199), (1500, 68), (1500, 0), (1500, 1500), (1400, 1400)] {
         assert!(!sim.datagram_was_too_big(length, mtu), "{length}, {mtu}");
@@ -170,21 +170,21 @@ fn only_plausible_too_big_errors_lower_the_mtu() {
     assert!(!sim.datagram_was_too_big(70_000, 66_000));
     assert!(!sim.search.too_big(QuotedPacket::Probe(1), 1400, sim.now), "no such probe");
     assert_eq!(sim.search.counts().unbelieved, 7);
-    assert_eq!(sim.reported(), (1500, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
     sim.path_mtu = 1400;
     assert!(sim.datagram_was_too_big(1500, 1400));
     assert_eq!(sim.search.mtu(), 1400, "at once");
     sim.run_to_completion();
-    assert_eq!(sim.reported(), (1400, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1400, State::Complete));
 }
 
 #[test]
 fn forged_too_big_is_detected_and_later_ones_are_distrusted() {
-    let mut sim = Simulation::completed(1500);
+    let mut sim = Simulation::converged(1500);
     assert!(sim.datagram_was_too_big(1500, 1300));
     assert_eq!(sim.search.mtu(), 1300);
     let sent_count = sim.run(10 * ROUND_TRIP);
-    assert_eq!(sim.reported(), (1500, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
     assert!(sent_count < 30, "{sent_count}");
     let mut sent_count = 0;
     for _ in 0..50_000 {
@@ -198,72 +198,72 @@ fn forged_too_big_is_detected_and_later_ones_are_distrusted() {
 
 #[test]
 fn continuous_too_big_errors_do_not_stall_the_search() {
-    let mut sim = Simulation::completed(1500);
+    let mut sim = Simulation::converged(1500);
     for mtu in (1210..1490).rev() {
         sim.datagram_was_too_big(1500, mtu);
         sim.run(Duration::from_micros(100));
     }
     sim.run(10 * ROUND_TRIP);
-    assert_eq!(sim.reported(), (1500, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
 }
 
 #[test]
 fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
     let mut sim = Simulation { answers_probes: false, ..Simulation::new(1500, LIMITS) };
     sim.run(Duration::from_secs(10));
-    assert_eq!(sim.reported(), (9216, State::Unanswered));
+    assert_eq!(sim.mtu_and_state(), (9216, State::Unanswered));
     assert!(sim.datagram_was_too_big(9216, 4000));
     assert!(!sim.datagram_was_too_big(9216, 4000), "the MTU is already that low");
     sim.run(Duration::from_secs(10));
     assert!(sim.datagram_was_too_big(4000, 1500), "the next router");
     sim.run(Duration::from_secs(30));
-    assert_eq!(sim.reported(), (1500, State::Unanswered));
+    assert_eq!(sim.mtu_and_state(), (1500, State::Unanswered));
     let sent_count = sim.run(Duration::from_secs(100));
     assert!(sent_count <= 100, "{sent_count} small probes, or fewer than one in a second");
     // An unconfirmed MTU expires.
     sim.run(TIMING.raise);
-    assert_eq!(sim.reported(), (9216, State::Unanswered));
+    assert_eq!(sim.mtu_and_state(), (9216, State::Unanswered));
     (sim.answers_probes, sim.path_mtu) = (true, 1450);
-    sim.run(MAX_EXCESS + TIMING.most);
+    sim.run(MAX_OVERESTIMATE + TIMING.most);
     assert!(sim.search.mtu() <= 1450);
     sim.run_to_completion();
-    assert_eq!(sim.reported(), (1450, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
 }
 
 #[test]
 fn peer_outage_keeps_the_last_path_mtu() {
-    let mut sim = Simulation::completed(1450);
+    let mut sim = Simulation::converged(1450);
     sim.answers_probes = false;
     sim.run(Duration::from_secs(30));
-    assert_eq!(sim.reported(), (1450, State::Unanswered));
+    assert_eq!(sim.mtu_and_state(), (1450, State::Unanswered));
     sim.answers_probes = true;
     sim.run(Duration::from_secs(2));
-    assert_eq!(sim.reported(), (1450, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
 }
 
 #[test]
 fn path_below_the_base_mtu_is_an_error_until_it_recovers() {
     let mut sim = Simulation::new(1000, LIMITS);
     sim.run(Duration::from_secs(10));
-    assert_eq!(sim.reported(), (1200, State::Error));
+    assert_eq!(sim.mtu_and_state(), (1200, State::Error));
     sim.path_mtu = 1450;
     sim.run(Duration::from_secs(2));
     sim.run_to_completion();
-    assert_eq!(sim.reported(), (1450, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
 }
 
 #[test]
 fn larger_mtu_is_found_after_the_raise_timer() {
-    let mut sim = Simulation::completed(1450);
+    let mut sim = Simulation::converged(1450);
     sim.path_mtu = 1500;
     sim.run(TIMING.raise - Duration::from_secs(2));
     assert_eq!(sim.search.mtu(), 1450);
     sim.run(Duration::from_secs(4));
-    assert_eq!(sim.reported(), (1500, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
     // A raise attempt that finds no larger MTU costs three lost probes.
     sim.path_mtu = 1450;
     sim.run(Duration::from_secs(20));
-    assert_eq!(sim.reported(), (1450, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1450, State::Complete));
     let lost_before = sim.search.counts().lost;
     sim.run(2 * TIMING.raise);
     let lost_count = sim.search.counts().lost - lost_before;
@@ -306,13 +306,13 @@ fn sizes_refused_by_the_device_fail_without_a_timeout() {
             }
         }
     }
-    assert_eq!(sim.reported(), (1500, State::Complete));
+    assert_eq!(sim.mtu_and_state(), (1500, State::Complete));
     // The device's MTU is lowered, and then raised.
     for new_mtu in [1400, 1450] {
         sim.path_mtu = new_mtu;
         sim.search.limit(new_mtu, sim.now);
         sim.run(Duration::from_secs(1));
-        assert_eq!(sim.reported(), (new_mtu, State::Complete));
+        assert_eq!(sim.mtu_and_state(), (new_mtu, State::Complete));
     }
 }
 
@@ -325,11 +325,11 @@ fn path_changes() -> impl Strategy<Value = Vec<(u16, bool, u64)>> {
 fn check(sim: &mut Simulation, path_changes: &[(u16, bool, u64)]) -> Result<(), TestCaseError> {
     for &(path_mtu, sends_too_big, milliseconds) in path_changes {
         (sim.path_mtu, sim.sends_too_big) = (path_mtu, sends_too_big);
-        sim.excess_since = None;
+        sim.too_high_since = None;
         sim.run(Duration::from_millis(milliseconds));
-        prop_assert!(sim.search.in_flight.sent.len() <= MAX_IN_FLIGHT + 16);
-        if sim.loss == 0 {
-            prop_assert!(sim.longest_excess <= MAX_EXCESS, "{:?}", sim.longest_excess);
+        prop_assert!(sim.search.in_flight.sent_probes.len() <= MAX_IN_FLIGHT + 16);
+        if sim.loss_per_mille == 0 {
+            prop_assert!(sim.max_overestimate <= MAX_OVERESTIMATE, "{:?}", sim.max_overestimate);
         }
     }
     // With loss, a search may end too low, and later searches correct it.
@@ -356,13 +356,13 @@ proptest! {
 
     #[test]
     fn search_converges_despite_packet_loss(
-        path_changes in path_changes(), seed in any::<u64>(), loss in 1..150u64,
+        path_changes in path_changes(), seed in any::<u64>(), loss_per_mille in 1..150u64,
     ) {
         let random = SmallRng::seed_from_u64(seed);
-        let mut sim = Simulation { random, loss, ..Simulation::new(9216, LIMITS) };
+        let mut sim = Simulation { random, loss_per_mille, ..Simulation::new(9216, LIMITS) };
         check(&mut sim, &path_changes)?;
         // Losing all probes of a confirmation three times in a row is very rare.
-        prop_assert!(sim.longest_excess <= 3 * MAX_EXCESS, "{:?}", sim.longest_excess);
+        prop_assert!(sim.max_overestimate <= 3 * MAX_OVERESTIMATE, "{:?}", sim.max_overestimate);
     }
 
     #[test]
@@ -383,7 +383,7 @@ proptest! {
             sim.run(Duration::from_millis(milliseconds));
             let device_mtu = sim.search.limits.most;
             prop_assert!(sim.search.mtu() <= device_mtu && sim.search.mtu() >= 1200.min(device_mtu));
-            prop_assert!(sim.search.in_flight.sent.len() <= MAX_IN_FLIGHT + 16);
+            prop_assert!(sim.search.in_flight.sent_probes.len() <= MAX_IN_FLIGHT + 16);
         }
     }
 }

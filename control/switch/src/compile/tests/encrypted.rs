@@ -44,7 +44,7 @@ fn unchanged_static_sas_keep_their_state_across_reloads() {
     let mut reload = |config: &Config, now| {
         let rerouted = paths.secure(model, &StaticSa::load(config, 1).unwrap(), now);
         tables = reroute(&tables, &rerouted, model, &paths);
-        assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &paths, SEED)));
+        assert_eq!(format_tables(&tables), format_tables(&compile_all(model, &paths, SEED)));
         (rerouted.is_empty(), tables.clone())
     };
 

@@ -64,7 +64,7 @@ proptest! {
         // Addresses are reusable at once.
         let mut switch = Incremental::new(0);
         for (step, text) in (1..).zip(&texts) {
-            switch.set(&desired_of(text), step * 100);
+            switch.apply_desired(&desired_of(text), step * 100);
         }
     }
 }

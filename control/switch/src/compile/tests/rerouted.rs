@@ -36,10 +36,10 @@ fn tunnel_headers_are_updated_when_next_hops_are_resolved() {
     tables = reroute(&tables, &rerouted, model, &paths);
     assert_eq!(tunnel(&tables, b).hops, gateways.map(|gateway| template((LOCAL_MAC, gateway))));
     assert!(tunnel(&tables, c).hops.is_empty());
-    assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &paths, SEED)));
+    assert_eq!(format_tables(&tables), format_tables(&compile_all(model, &paths, SEED)));
 
     tables = reroute(&tables, &Rerouted::All, model, &PeerPaths::default());
-    assert_eq!(print_tables(&tables), print_tables(&socket_tables));
+    assert_eq!(format_tables(&tables), format_tables(&socket_tables));
 }
 
 /// The outer headers towards peer `b`.

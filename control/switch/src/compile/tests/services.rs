@@ -46,7 +46,7 @@ fn service_tables_track_added_moved_and_removed_backends() {
     let mut switch = Incremental::new(0);
     for (step, (text, expected)) in (1..).zip(states) {
         let (old_ring, old_revision) = (service_pointer(&switch.tables), switch.tables.served);
-        switch.set(&desired_of(&text), step);
+        switch.apply_desired(&desired_of(&text), step);
         let Incremental { inventory, tables } = &switch;
         let segment = inventory.model().networks["web"].id;
         let services = tables.segment(segment).unwrap().services.clone().unwrap_or_default();

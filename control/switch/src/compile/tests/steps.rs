@@ -8,7 +8,7 @@ use protocols::dns::Zones;
 
 use super::*;
 
-const FILE: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
+const CONFIG: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[peer]]\nname = \"file\"\naddress = \"192.0.2.9\"\n\
                     [[network]]\nname = \"n0\"\ndriver = \"overlay\"\n\
                     subnets = [\"10.0.9.0/28\", \"fd00:9::/64\"]\n\
@@ -37,8 +37,8 @@ fn edit() -> impl Strategy<Value = Edit> {
 }
 
 fn body(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, bool)) -> Value {
-    let letter = if kind != Kind::Remote && variant > 1 { "b" } else { "n" };
-    let network = format!("{letter}{}", variant % 2);
+    let name_prefix = if kind != Kind::Remote && variant > 1 { "b" } else { "n" };
+    let network = format!("{name_prefix}{}", variant % 2);
     let mut body = match kind {
         Kind::Peer => {
             return json!({ "name": format!("h{number}"), "address": format!("192.0.2.{}", 9 + variant) });
@@ -70,11 +70,11 @@ fn body(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, bool)) 
                 body["ports"][0]["published"] = (8080 + u16::from(variant)).into();
             }
             // Services in overlays need an explicit VIP.
-            if has_extras || letter == "n" {
+            if has_extras || name_prefix == "n" {
                 body["vip"] = format!("10.0.9.{}", 2 + address).into();
             }
             // Some services belong to other hosts.
-            if letter == "n" && address % 2 == 1 {
+            if name_prefix == "n" && address % 2 == 1 {
                 body["host"] = format!("h{variant}").into();
             }
             return body;
@@ -124,7 +124,7 @@ type Objects = BTreeMap<(Kind, u8), Value>;
 
 /// The desired state, with the changed object last; `None` if an object is rejected.
 fn full_desired(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
-    let config = Config::parse(FILE, "test").unwrap();
+    let config = Config::parse(CONFIG, "test").unwrap();
     let mut sorted: Vec<_> = objects.iter().collect();
     sorted.sort_by_key(|(key, _)| **key == last);
     let objects: Vec<Stored> =
@@ -134,7 +134,7 @@ fn full_desired(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
 }
 
 /// The changes as sorted text, for a comparison that ignores their order.
-fn sorted(changes: &[Change]) -> Vec<String> {
+fn sorted_changes(changes: &[Change]) -> Vec<String> {
     let mut texts: Vec<String> = changes.iter().map(|change| format!("{change:?}")).collect();
     texts.sort_unstable();
     texts
@@ -143,7 +143,7 @@ fn sorted(changes: &[Change]) -> Vec<String> {
 fn assert_same_plan(plan: &Plan, full: &Plan) {
     let Plan { next, changes, records, vnis, drains, published, retired } = plan;
     assert_eq!(next.model(), full.next.model());
-    assert_eq!(sorted(changes), sorted(&full.changes));
+    assert_eq!(sorted_changes(changes), sorted_changes(&full.changes));
     assert_eq!((vnis, drains, retired), (&full.vnis, &full.drains, &full.retired));
     assert_eq!(published, &full.published);
     let by_address = |records: &[ipam::Record]| {
@@ -152,7 +152,7 @@ fn assert_same_plan(plan: &Plan, full: &Plan) {
     };
     assert_eq!(by_address(records), by_address(&full.records));
     assert!(next.ipam().leases().eq(full.next.ipam().leases()));
-    assert_eq!(next.bookkeeping(), full.next.bookkeeping());
+    assert_eq!(next.private_state(), full.next.private_state());
     assert_eq!(Model::diff(full.next.model(), next.model()), []);
 }
 
@@ -164,7 +164,7 @@ proptest! {
         let mut objects = Objects::new();
         let desired = full_desired(&objects, (Kind::Peer, 0)).unwrap();
         let mut switch = Incremental::new(3);
-        switch.set(&desired, 0);
+        switch.apply_desired(&desired, 0);
         let mut zones = Zones::of(switch.inventory.model());
         let mut validator: ObjectValidator = desired.into_census();
         for (second, (kind, number, parameters)) in (1u64..).zip(edits) {
@@ -201,7 +201,7 @@ proptest! {
             };
             let model = plan.next.model();
             zones.follow(plan.changes.clone(), model.clone());
-            prop_assert_eq!(zones.print(), Zones::of(model).print());
+            prop_assert_eq!(zones.dump_lines(), Zones::of(model).dump_lines());
             switch.apply(plan);
             objects = new_objects;
         }
@@ -210,7 +210,7 @@ proptest! {
 
 #[test]
 fn single_object_changes_are_planned_incrementally() {
-    let mut inventory = inventory_of(FILE);
+    let mut inventory = inventory_of(CONFIG);
     let peer = |number| Some(body(Kind::Peer, number, (number, 0, false)));
     let remote = |peer_number| Some(body(Kind::Remote, 0, (peer_number, 6, false)));
     let endpoint = || Some(body(Kind::Endpoint, 0, (0, 0, false)));

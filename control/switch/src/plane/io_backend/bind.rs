@@ -73,33 +73,33 @@ impl QueueBinder<'_> {
     ) -> Result<(), IoBackendError> {
         let (first_index, open) = (sockets.queues.len(), &open);
         let result = (0..self.queues.max(1)).try_for_each(|number| {
-            let settings = settings(self.request, self.link, number, self.depth);
+            let settings = socket_settings(self.request, self.link, number, self.depth);
             // Borrow mutably to pass the socket to the namespace's thread: its rings are not `Sync`, so only `&mut` is `Send`.
-            let sibling = sockets.queues.get_mut(first_index);
-            let bind = move || match &sibling {
+            let first_socket = sockets.queues.get_mut(first_index);
+            let bind = move || match &first_socket {
                 Some(sibling) => sibling.open_sibling(settings),
                 None => open(settings),
             };
             let socket = self.request.netns.run(move || retry_while_busy(bind))??;
-            self.fill(socket, settings.queue, sockets)
+            self.fill_socket(socket, settings.queue, sockets)
         });
         result.inspect_err(|_| sockets.close_from(first_index, self.request))
     }
 
     /// Fills the socket from its worker's pool, after reclaiming the frames of the queue's previous
     /// socket, and appends it to `sockets`.
-    fn fill(
+    fn fill_socket(
         &self,
         mut socket: AfXdp,
         queue: af_xdp::Queue,
         sockets: &mut Sockets,
     ) -> Result<(), IoBackendError> {
         let OpenRequest { resources, netns, workers, .. } = self.request;
-        let previous = resources.bindings.replace(netns.identity()?, queue, &socket);
-        let ledger = Arc::clone(&resources.ledger);
-        let socket = workers[sockets.next_owner()].ask(move |worker| {
+        let old_ring_state = resources.bindings.replace(netns.identity()?, queue, &socket);
+        let frame_tracker = Arc::clone(&resources.ledger);
+        let socket = workers[sockets.next_worker()].ask(move |worker| {
             let pool = worker.engine().pool();
-            AfXdp::reclaim(&ledger, &previous, |frame| pool.give(frame));
+            AfXdp::reclaim(&frame_tracker, &old_ring_state, |frame| pool.give(frame));
             socket.fill(pool);
             socket
         })?;
@@ -108,7 +108,7 @@ impl QueueBinder<'_> {
     }
 }
 
-pub(super) fn settings(
+pub(super) fn socket_settings(
     request: &OpenRequest<'_>,
     link: &Link,
     number: u32,

@@ -12,12 +12,12 @@ use dataplane::wire::esp::UDP_PORT;
 use netdev::ethtool::Queues;
 use netdev::sockopt;
 
-use super::bind::settings;
+use super::bind::socket_settings;
 use super::program::AttachedProgram;
 use super::queue_owners::Sockets;
-use super::receiver::{Receiver, queues};
+use super::receiver::{Receiver, count_queues};
 use super::stack::DeviceStack;
-use super::xdp_backend::receivers;
+use super::xdp_backend::receiving_stack;
 use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, choose,
     offload_filter, packet_frames,
@@ -53,8 +53,8 @@ fn take_over_xdp(
     request: &OpenRequest<'_>,
     mut inherited: InheritedPort,
 ) -> Result<Option<OpenedBackend>, IoBackendError> {
-    let stack = receivers(request)?;
-    let counts = stack.devices.iter().map(|link| queues(request.netns, link));
+    let stack = receiving_stack(request)?;
+    let counts = stack.devices.iter().map(|link| count_queues(request.netns, link));
     let counts = counts.collect::<Result<Vec<_>, _>>()?;
     let Some(sockets) = restore_sockets(request, &stack, &counts, &mut inherited.queues)? else {
         return Ok(None);
@@ -67,7 +67,7 @@ fn take_over_xdp(
         (device_sockets, remaining_queues) =
             remaining_queues.split_at(queue_counts.receive.max(1) as usize);
         for (number, socket) in (0..).zip(device_sockets) {
-            let queue = settings(request, &link, number, 0).queue;
+            let queue = socket_settings(request, &link, number, 0).queue;
             request.resources.bindings.replace(netns, queue, socket);
         }
         let is_copy_mode = link.kind.is_none() && device_sockets[0].mode() == Mode::Copy;
@@ -77,10 +77,11 @@ fn take_over_xdp(
         let fill = request.resources.fill.record(queue_counts.receive, device_sockets[0].depth());
         backends.push(receiver.into_backend(device_sockets, fill, None, why.clone()));
     }
-    Ok(Some(sockets.finish(request.workers.len(), backends, why)))
+    Ok(Some(sockets.into_placements(request.workers.len(), backends, why)))
 }
 
-/// Rebuilds the inherited sockets, which each worker lists in the order of [`Sockets::finish`]. `None` if a socket is missing or left over.
+/// Rebuilds the inherited sockets, which each worker lists in the order of [`Sockets::into_placements`]. `None` if a socket is missing or
+/// left over.
 fn restore_sockets(
     request: &OpenRequest<'_>,
     stack: &DeviceStack,
@@ -89,17 +90,17 @@ fn restore_sockets(
 ) -> Result<Option<Sockets>, IoBackendError> {
     let mut sockets = Sockets { owners: workers.len(), ..Sockets::default() };
     if stack.uses_lower_devices {
-        let take = |worker_queue| take_packet_socket(request, worker_queue, Frames::Nothing);
-        sockets.senders.extend(workers.iter_mut().filter_map(take));
+        let take_socket = |worker_queue| take_packet_socket(request, worker_queue, Frames::Nothing);
+        sockets.senders.extend(workers.iter_mut().filter_map(take_socket));
     }
     for (link, queue_counts) in stack.devices.iter().zip(counts) {
         for number in 0..queue_counts.receive.max(1) {
-            let owner = &mut workers[sockets.next_owner()];
+            let owner = &mut workers[sockets.next_worker()];
             let files = take_front(&mut owner.files, AfXdp::DESCRIPTORS);
             let parameters = take_front(&mut owner.parameters, AfXdp::PARAMETERS);
             let Some((files, parameters)) = files.zip(parameters) else { return Ok(None) };
             let (ledger, settings) =
-                (&request.resources.ledger, settings(request, link, number, 0));
+                (&request.resources.ledger, socket_settings(request, link, number, 0));
             sockets.queues.push(AfXdp::take_over(ledger, settings, files, &parameters)?);
         }
     }
@@ -159,7 +160,7 @@ impl IoBackend {
         &mut self,
         request: &OpenRequest<'_>,
     ) -> Result<(), IoBackendError> {
-        for part in self.parts_mut() {
+        for part in self.device_backends_mut() {
             let Self::Xdp { program: program @ None, off, meters, receiver, .. } = part else {
                 continue;
             };

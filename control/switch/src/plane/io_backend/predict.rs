@@ -7,7 +7,7 @@ use super::xdp_backend::usable_stack;
 use super::{BackendKind, BackendReason, IoBackendError, choose};
 use crate::plane::frame_match::FrameMatch;
 
-const NOT_REPORTED: &str =
+const ZERO_COPY_UNKNOWN: &str =
     "or af_xdp if the driver has zero-copy, which this kernel does not report";
 
 /// Describes the I/O backend that a device would get, or why its port would stay closed. `links`
@@ -18,7 +18,7 @@ pub(in crate::plane) fn predict(
     frame_match: &FrameMatch<'_>,
 ) -> Result<String, String> {
     if let FrameMatch::Tunnels(_, tunnels) = frame_match
-        && let Some(missing) = tunnels.missing()
+        && let Some(missing) = tunnels.missing_address()
     {
         return Err(missing.to_string());
     }
@@ -34,18 +34,18 @@ fn backend(
     let sockets = if matches!(frame_match, FrameMatch::Tunnels(..)) { "udp" } else { "af_packet" };
     let mut is_reported = true;
     let has_zero_copy = || {
-        let reported = netdev::zero_copy(link.index)?;
-        is_reported = reported.is_some();
-        Ok(reported.unwrap_or(false))
+        let zero_copy = netdev::zero_copy(link.index)?;
+        is_reported = zero_copy.is_some();
+        Ok(zero_copy.unwrap_or(false))
     };
-    let why = match choose(frame_match, link, has_zero_copy)? {
-        _ if !is_reported => return Ok(format!("{sockets}, {NOT_REPORTED}")),
+    let reason = match choose(frame_match, link, has_zero_copy)? {
+        _ if !is_reported => return Ok(format!("{sockets}, {ZERO_COPY_UNKNOWN}")),
         (BackendKind::Sockets, _) if frame_match.publishes() => BackendReason::Published,
         (BackendKind::Sockets, why) => return Ok(format!("{sockets}{why}")),
         (BackendKind::Xdp, why) => why,
     };
-    match frame_match.rules(&link.name).and_then(|_| usable_stack(link, links, frame_match)) {
-        Ok(_) => Ok(format!("af_xdp{why}, if the driver accepts the program")),
+    match frame_match.xdp_rules(&link.name).and_then(|_| usable_stack(link, links, frame_match)) {
+        Ok(_) => Ok(format!("af_xdp{reason}, if the driver accepts the program")),
         Err(error) if frame_match.requires_xdp() => Err(error),
         Err(error) => Ok(format!("{sockets}{}", BackendReason::NoXdp(error.to_string()))),
     }

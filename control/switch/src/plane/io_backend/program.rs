@@ -18,7 +18,7 @@ pub(super) struct AttachedProgram {
     pub(super) refusal: Option<String>,
     pub(super) off: Option<DisabledOffloads>,
     /// Whether a previous process attached the program.
-    adopted: bool,
+    is_adopted: bool,
 }
 
 impl AttachedProgram {
@@ -36,25 +36,25 @@ impl AttachedProgram {
             let load = if rules.is_some() { Program::load_with_rules } else { Program::load };
             let mut program = Box::new(load(pins, link.index)?);
             rules.iter().try_for_each(|rules| program.check_rules(rules))?;
-            let adopted = program.has_earlier() || !inherited.is_empty();
-            if adopted {
+            let is_adopted = program.has_earlier() || !inherited.is_empty();
+            if is_adopted {
                 // Register the inherited sockets again, since this version's XDP program may use a different socket map.
                 activate(&mut program, inherited, rules)?;
             }
             // heddle's own veths can keep VLAN stripping: VLAN offload is off at the container's end, so tags are already in the frame.
             let mut off = (!is_own_device)
-                .then(|| DisabledOffloads::disable_vlan_stripping(link, adopted))
+                .then(|| DisabledOffloads::disable_vlan_stripping(link, is_adopted))
                 .transpose()?;
             let (mode, refusal) = attach(&mut program, link, allows_skb, off.as_mut())
                 .inspect_err(|_| off.iter().for_each(DisabledOffloads::restore))?;
-            Ok(Self { program, mode, refusal, off, adopted })
+            Ok(Self { program, mode, refusal, off, is_adopted })
         })?
     }
 
     /// Detaches the program; call it in the device's namespace. A previous process's program stays
     /// attached, since otherwise the host would reset the containers' connections.
-    pub(super) fn undo(self) -> Result<(), IoBackendError> {
-        if !self.adopted {
+    pub(super) fn roll_back(self) -> Result<(), IoBackendError> {
+        if !self.is_adopted {
             self.program.detach()?;
         }
         self.off.iter().for_each(DisabledOffloads::restore);
@@ -72,8 +72,8 @@ fn attach(
     if allows_skb && program.has_earlier() {
         // Keep the adopted program's attach mode: changing it would briefly leave the device without an XDP program.
         let mode = program.attach(None)?.mode;
-        let refusal = "the previous process attached the program in skb mode".to_owned();
-        return Ok((mode, (mode != xdp::Mode::Driver).then_some(refusal)));
+        let fallback_reason = "the previous process attached the program in skb mode".to_owned();
+        return Ok((mode, (mode != xdp::Mode::Driver).then_some(fallback_reason)));
     }
     let mut outcome = program.attach(Some(xdp::Mode::Driver));
     // mlx5 and gve refuse native XDP while LRO or hardware GRO is on. Other drivers disable these offloads themselves.

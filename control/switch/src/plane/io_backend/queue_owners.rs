@@ -37,7 +37,7 @@ pub(super) fn duplex_worker_count(queues: Queues, workers: usize) -> usize {
 
 impl Sockets {
     /// The worker that serves the next queue.
-    pub(super) fn next_owner(&self) -> usize {
+    pub(super) fn next_worker(&self) -> usize {
         self.queues.len() % self.owners
     }
 
@@ -50,7 +50,7 @@ impl Sockets {
 
     /// Combines each worker's sockets into one port queue. If a worker has no sockets, its queue of the VXLAN slow-path TAP is closed, so
     /// that the kernel stops using it.
-    pub(super) fn finish(
+    pub(super) fn into_placements(
         self,
         workers: usize,
         mut devices: Vec<IoBackend>,

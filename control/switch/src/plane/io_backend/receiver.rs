@@ -59,7 +59,7 @@ impl Receiver {
         &self,
         frame_match: &FrameMatch<'_>,
     ) -> Result<Option<Vec<Rule>>, IoBackendError> {
-        let Some(mut rules) = frame_match.rules(&self.link.name)? else { return Ok(None) };
+        let Some(mut rules) = frame_match.xdp_rules(&self.link.name)? else { return Ok(None) };
         rules.retain(|rule| !(self.passes_vxlan && matches!(rule, Rule::Vxlan { .. })));
         rules.extend(self.vlan.map(Rule::Vlan));
         Ok(Some(rules))
@@ -68,7 +68,7 @@ impl Receiver {
     /// Whether the device's queue counts have changed. No netlink message reports that.
     pub(super) fn has_changed_queues(&self, netns: &Netns) -> bool {
         // A failed query counts as no change; the next call repeats it.
-        queues(netns, &self.link).is_ok_and(|current| current != self.queues)
+        count_queues(netns, &self.link).is_ok_and(|current| current != self.queues)
     }
 
     /// Whether the sockets still suit the device's current state.
@@ -85,7 +85,7 @@ impl Receiver {
 }
 
 /// The number of queues that a device uses, which may be below its maximum.
-pub(super) fn queues(netns: &Netns, link: &Link) -> Result<Queues, IoBackendError> {
+pub(super) fn count_queues(netns: &Netns, link: &Link) -> Result<Queues, IoBackendError> {
     let max_queues = link.rx_queues.max(1);
     let active_queues = netns.run(|| ethtool::queues(&link.name))??;
     Ok(active_queues.unwrap_or(Queues { receive: max_queues, send: max_queues }))

@@ -48,14 +48,14 @@ impl DeviceStack {
         // This traversal terminates, because the kernel does not allow cycles among stacked devices.
         let mut pending_links = vec![link];
         while let Some(device) = pending_links.pop() {
-            let lower = lower_devices(device, links)?;
+            let lower_links = lower_devices(device, links)?;
             if device.vlan.is_some() && std::mem::replace(&mut vlan, device.vlan).is_some() {
                 return Err(Unsupported::StackedVlan(device.name.clone()));
             }
-            if lower.is_empty() {
+            if lower_links.is_empty() {
                 devices.push(device.clone());
             }
-            pending_links.extend(lower);
+            pending_links.extend(lower_links);
         }
         devices.sort_by_key(|device| device.index);
         let uses_lower_devices = devices.iter().any(|device| device.index != link.index);
@@ -70,7 +70,7 @@ fn lower_devices<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Un
         return Err(Unsupported::NotEthernet(name));
     }
     let members: Vec<_> = links.iter().filter(|other| other.master == Some(link.index)).collect();
-    let lower = match link.kind.as_deref() {
+    let lower_links = match link.kind.as_deref() {
         None | Some("veth" | "tun" | "dummy") if members.is_empty() => return Ok(Vec::new()),
         Some("bond") => members,
         Some("bridge") if link.filters_vlans => return Err(Unsupported::VlanFiltering(name)),
@@ -83,7 +83,7 @@ fn lower_devices<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Un
         // A master without a kind is a virtio or Hyper-V failover device over a virtual function.
         kind => return Err(Unsupported::Kind(name, kind.unwrap_or("failover").to_owned())),
     };
-    if lower.is_empty() { Err(Unsupported::NoLower(name)) } else { Ok(lower) }
+    if lower_links.is_empty() { Err(Unsupported::NoLower(name)) } else { Ok(lower_links) }
 }
 
 #[cfg(test)]
@@ -132,16 +132,16 @@ mod tests {
             Ok(DeviceStack { devices, vlan: None, uses_lower_devices: true })
         );
         assert_eq!(of_first(&links), Err(Unsupported::BridgePorts("d1".to_owned(), 2)));
-        let filtering = [Link { filters_vlans: true, ..links[0].clone() }, links[1].clone()];
-        assert_eq!(of_first(&filtering), Err(Unsupported::VlanFiltering("d1".to_owned())));
+        let vlan_bridge = [Link { filters_vlans: true, ..links[0].clone() }, links[1].clone()];
+        assert_eq!(of_first(&vlan_bridge), Err(Unsupported::VlanFiltering("d1".to_owned())));
     }
 
     #[test]
     fn error_names_the_device_that_prevents_af_xdp() {
         let tun = Link { is_ethernet: false, ..link(1, Some("tun"), None) };
         assert_eq!(of_first(&[tun]), Err(Unsupported::NotEthernet("d1".to_owned())));
-        let stacked = [vlan(1, 2), vlan(2, 3), link(3, None, None)];
-        assert_eq!(of_first(&stacked), Err(Unsupported::StackedVlan("d2".to_owned())));
+        let stacked_vlans = [vlan(1, 2), vlan(2, 3), link(3, None, None)];
+        assert_eq!(of_first(&stacked_vlans), Err(Unsupported::StackedVlan("d2".to_owned())));
         let macvlan = [vlan(1, 2), link(2, Some("macvlan"), None)];
         assert_eq!(of_first(&macvlan), Err(Unsupported::Kind("d2".into(), "macvlan".into())));
         let failover = [link(1, None, None), link(2, None, Some(1))];

@@ -104,15 +104,15 @@ impl IoBackend {
         why
     }
 
-    /// For each device's [backend](Self::parts), why the hardware does not use a faster XDP mode.
-    pub(in crate::plane) fn refusals(&self) -> Vec<Option<String>> {
-        let refusal = |part: &Self| match (part, part.why()) {
+    /// For each device's [backend](Self::device_backends), why the hardware does not use a faster XDP mode.
+    pub(in crate::plane) fn fallback_reasons(&self) -> Vec<Option<String>> {
+        let fallback_reason = |part: &Self| match (part, part.why()) {
             (Self::Xdp { receiver, .. }, _) => receiver.refusal.clone(),
             (_, BackendReason::CopyMode) => Some(COPY_MODE_REASON.to_owned()),
             (_, BackendReason::NoXdp(reason)) => Some(reason.clone()),
             _ => None,
         };
-        self.parts().iter().map(refusal).collect()
+        self.parts().iter().map(fallback_reason).collect()
     }
 
     /// The backends of the lower devices, or else just this one.
@@ -123,7 +123,7 @@ impl IoBackend {
         }
     }
 
-    pub(super) fn parts_mut(&mut self) -> &mut [Self] {
+    pub(super) fn device_backends_mut(&mut self) -> &mut [Self] {
         match self {
             Self::Lower { devices, .. } => devices,
             _ => std::slice::from_mut(self),
@@ -168,7 +168,7 @@ impl IoBackend {
         &mut self,
         frame_match: &FrameMatch<'_>,
     ) -> Result<(), IoBackendError> {
-        for part in self.parts_mut() {
+        for part in self.device_backends_mut() {
             if let Self::Xdp { program: Some((program, _)), receiver, .. } = part {
                 receiver.rules(frame_match)?.map_or(Ok(()), |rules| program.set_rules(rules))?;
             }

@@ -11,7 +11,7 @@ use netdev::xdp::{self, InheritedPins};
 use super::bind::QueueBinder;
 use super::program::{AttachedProgram, activate};
 use super::queue_owners::{Sockets, duplex_worker_count};
-use super::receiver::{Receiver, queues};
+use super::receiver::{Receiver, count_queues};
 use super::stack::DeviceStack;
 use super::{
     BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, packet_queues,
@@ -26,7 +26,7 @@ pub(in crate::plane) fn open_xdp(
     why: BackendReason,
 ) -> Result<OpenedBackend, IoBackendError> {
     let (DeviceStack { devices, vlan, uses_lower_devices }, workers) =
-        (receivers(request)?, request.workers.len());
+        (receiving_stack(request)?, request.workers.len());
     // Open the kernel sockets first, since a failure here needs no cleanup.
     let mut sockets = Sockets { owners: workers, ..Sockets::default() };
     if uses_lower_devices {
@@ -57,7 +57,7 @@ pub(in crate::plane) fn open_xdp(
             }
         }
     }
-    Ok(sockets.finish(workers, backends, why))
+    Ok(sockets.into_placements(workers, backends, why))
 }
 
 /// Removes a previous process's XDP program from a device that will use kernel sockets: it would
@@ -75,7 +75,7 @@ pub(super) fn remove_previous_program(request: &OpenRequest<'_>) -> Result<(), I
 
 /// The devices that receive a port's frames. Fails, without changing any device, if AF_XDP is impossible because a device is in use or has
 /// offloads that cannot be turned off.
-pub(in crate::plane) fn receivers(
+pub(in crate::plane) fn receiving_stack(
     request: &OpenRequest<'_>,
 ) -> Result<DeviceStack, IoBackendError> {
     // A veth that heddle created has no lower devices and no fixed offloads.
@@ -141,14 +141,14 @@ fn open_device(
     // `auto` prefers kernel sockets to skb mode, which is slower. In skb mode a veth would also
     // deliver GSO packets, which AF_XDP loses.
     let allows_skb = !is_auto && link.kind.as_deref() != Some("veth");
-    let mut attached = AttachedProgram::new(request, link, rules.as_deref(), allows_skb, &[])?;
+    let mut program = AttachedProgram::new(request, link, rules.as_deref(), allows_skb, &[])?;
     let is_allowed = |binding: &Binding| match binding.mode {
-        Mode::ZeroCopy => attached.mode == xdp::Mode::Driver,
+        Mode::ZeroCopy => program.mode == xdp::Mode::Driver,
         Mode::Copy => !is_auto,
     };
     let bindings: Vec<_> = Binding::ALL.into_iter().filter(is_allowed).collect();
     // Count queues after attaching, which makes virtio-net use more of them.
-    let result = queues(request.netns, link).and_then(|queue_counts| {
+    let result = count_queues(request.netns, link).and_then(|queue_counts| {
         if sockets.senders.is_empty() {
             sockets.owners = serving_worker_count(request, link, queue_counts)?;
         }
@@ -157,17 +157,17 @@ fn open_device(
             QueueBinder { request, link, queues: queue_counts.receive, depth: fill.depth() };
         let refusal = binder.bind(&bindings, sockets)?;
         let new_sockets = sockets.queues[start..].iter().map(AfXdp::socket);
-        activate(&mut attached.program, new_sockets, rules.as_deref())?;
-        (receiver.queues, receiver.refusal) = (queue_counts, attached.refusal.take().or(refusal));
+        activate(&mut program.program, new_sockets, rules.as_deref())?;
+        (receiver.queues, receiver.refusal) = (queue_counts, program.refusal.take().or(refusal));
         Ok(fill)
     });
     match result {
         Ok(fill) => {
-            Ok(receiver.into_backend(&sockets.queues[start..], fill, Some(attached), why.clone()))
+            Ok(receiver.into_backend(&sockets.queues[start..], fill, Some(program), why.clone()))
         }
         Err(error) => {
             sockets.close_from(start, request);
-            request.netns.run(|| attached.undo())?.and(Err(error))
+            request.netns.run(|| program.roll_back())?.and(Err(error))
         }
     }
 }

@@ -96,7 +96,7 @@ fn attach_program(
 ) -> Result<Option<DeviceId>, AttachError> {
     let OffloadContext { resources, programs, .. } = *context;
     if let Some(tunnels) = port.spec.tunnels() {
-        return vxlan::attach(resources, programs, tunnels.local());
+        return vxlan::attach(resources, programs, tunnels.local_socket());
     }
     match &port.device {
         Device::Driven { link, .. } if hook == Hook::Parent => {

@@ -21,7 +21,7 @@ pub(super) struct DeviceCheck<'a> {
 
 impl DeviceCheck<'_> {
     /// Why the port must be closed, if it must. Refreshes the link attributes stored in `device`.
-    pub(super) fn fault(
+    pub(super) fn close_reason(
         &self,
         device: &mut Device,
         current_netns: Option<Identity>,
@@ -41,41 +41,41 @@ impl DeviceCheck<'_> {
             _ if offload.is_attached() && self.has_lost_vxlan_device() => {
                 Some("its VXLAN device was deleted")
             }
-            Device::Driven { link, drive, .. } => self.link_fault(link, drive),
+            Device::Driven { link, drive, .. } => self.link_problem(link, drive),
         };
-        fault.map(str::to_owned).or_else(|| self.address_fault())
+        fault.map(str::to_owned).or_else(|| self.address_problem())
     }
 
     /// Whether the device's queue count has changed since its AF_XDP sockets were bound. Hardware is polled, as it sends no netlink event
     /// for that. heddle's veths, of which there may be hundreds, are checked only after an event.
     pub(super) fn has_changed_queues(&self, device: &Device) -> bool {
         let Device::Driven { link, drive, .. } = device else { return false };
-        let may_differ =
-            self.spec.host_device().is_some() || self.events.private.concern(link.index);
+        let may_have_changed =
+            self.spec.host_device().is_some() || self.events.private_netns.concern(link.index);
         let netns = || self.spec.socket_netns(&self.plane.resources);
         drive.is_xdp()
-            && may_differ
+            && may_have_changed
             && !self.plane.is_heir()
             && netns().is_ok_and(|netns| drive.has_changed_queues(&netns))
     }
 
     fn has_lost_vxlan_device(&self) -> bool {
-        let tunnels = self.spec.tunnels().filter(|_| !self.events.private.is_empty());
+        let tunnels = self.spec.tunnels().filter(|_| !self.events.private_netns.is_empty());
         let netns = self.plane.resources.offload().owner();
         tunnels.is_some_and(|tunnels| !vxlan::has_vxlan_device(netns, tunnels.port))
     }
 
     /// The underlay's address may be on another device, so any link event of the host triggers this check.
-    fn address_fault(&self) -> Option<String> {
-        let tunnels = self.spec.tunnels().filter(|_| !self.events.host.is_empty())?;
-        tunnels.missing().map(|missing| missing.to_string())
+    fn address_problem(&self) -> Option<String> {
+        let tunnels = self.spec.tunnels().filter(|_| !self.events.host_netns.is_empty())?;
+        tunnels.missing_address().map(|missing| missing.to_string())
     }
 
     /// Queries a link after a netlink event, and returns why its port must be reopened. A failed query is repeated after the next event.
-    fn link_fault(&self, link: &mut Link, backend: &IoBackend) -> Option<&'static str> {
+    fn link_problem(&self, link: &mut Link, backend: &IoBackend) -> Option<&'static str> {
         let host_device = self.spec.host_device();
-        let events =
-            host_device.map_or(&self.events.private, |device| device.link_events(self.events));
+        let events = host_device
+            .map_or(&self.events.private_netns, |device| device.link_events(self.events));
         // Recheck a bond or bridge after an event on any link, since that link may have become one of its members.
         let is_stacked = matches!(backend, IoBackend::Lower { .. }) && !events.is_empty();
         if !is_stacked && !events.concern(link.index) {

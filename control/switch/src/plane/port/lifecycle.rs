@@ -69,7 +69,7 @@ impl Port {
     }
 
     /// Applies a new owner and spec. The device is reopened only if its I/O backend must change.
-    pub(in crate::plane) fn change(
+    pub(in crate::plane) fn update_spec(
         &mut self,
         plane: &Plane,
         owner: Owner,
@@ -115,7 +115,7 @@ impl Port {
     ) -> Result<(), WorkerError> {
         let current_netns = self.spec.netns();
         let check = DeviceCheck { plane, spec: &self.spec, events };
-        if let Some(reason) = check.fault(&mut self.device, current_netns, &self.offload) {
+        if let Some(reason) = check.close_reason(&mut self.device, current_netns, &self.offload) {
             self.close(plane, &reason)?;
         } else if check.has_changed_queues(&self.device) {
             self.rebind(plane, "the queue count of its device has changed")?;
@@ -189,7 +189,7 @@ impl Port {
     }
 
     /// Closes the queues and removes heddle's XDP program. The device itself stays.
-    pub(in crate::plane) fn release(
+    pub(in crate::plane) fn release_queues(
         &mut self,
         plane: &Plane,
         reason: &str,
@@ -232,7 +232,7 @@ impl Port {
 
     /// Releases a port that has lost its device. Its queues would keep the namespace alive.
     fn close(&mut self, plane: &Plane, reason: &str) -> Result<(), WorkerError> {
-        self.release(plane, reason)?;
+        self.release_queues(plane, reason)?;
         plane.mac_table.schedule_flush(self.id());
         tracing::info!(port = self.name(), "{reason}");
         Ok(())

@@ -27,8 +27,8 @@ impl RateLimits {
     pub(super) fn update(&mut self, owner: &Owner) -> bool {
         let Owner::Endpoint(endpoint) = owner else { return false };
         let Limits { egress, ingress, .. } = endpoint.spec.limits;
-        let is_first = self.0.is_none() && (egress.is_some() || ingress.is_some());
-        if is_first {
+        let is_first_limit = self.0.is_none() && (egress.is_some() || ingress.is_some());
+        if is_first_limit {
             self.0 = Some(Arc::default());
         }
         if let Some(limits) = &self.0 {
@@ -36,7 +36,7 @@ impl RateLimits {
             limits.received.set(egress.in_bytes());
             limits.transmitted.set(ingress.in_bytes());
         }
-        is_first
+        is_first_limit
     }
 
     /// Returns a function that wraps one worker's queue in a rate limiter, if the port has limits.

@@ -51,7 +51,7 @@ impl<'a> PortQueues<'a> {
         Ok(self.resources().netns()?)
     }
 
-    pub(in crate::plane) fn request(
+    pub(in crate::plane) fn open_request(
         self,
         netns: &'a Netns,
         link: &'a Link,
@@ -106,7 +106,7 @@ impl<'a> PortQueues<'a> {
         link: &Link,
         frame_match: FrameMatch<'_>,
     ) -> Result<IoBackend, PortError> {
-        let request = self.request(netns, link, frame_match);
+        let request = self.open_request(netns, link, frame_match);
         let io_backend::OpenedBackend { placements, backend } = io_backend::open(&request)
             .map_err(|error| {
                 let hold_pins = || hold_previous_program(self.resources(), netns, link);
@@ -116,12 +116,12 @@ impl<'a> PortQueues<'a> {
             })?;
         match self.attach(placements) {
             Ok(()) => Ok(backend),
-            Err(error) => self.abandon(netns, backend).and(Err(error.into())),
+            Err(error) => self.abort_open(netns, backend).and(Err(error.into())),
         }
     }
 
     /// Detaches and stops a backend after a later step of opening the port has failed.
-    pub(in crate::plane) fn abandon(
+    pub(in crate::plane) fn abort_open(
         self,
         netns: &Netns,
         backend: IoBackend,

@@ -141,22 +141,22 @@ impl<'a> UnderlayPort<'a> {
         let IoBackend::Udp { refused: None, .. } = drive else { return };
         let Some(frames) = port.spec.frame_match().filter(FrameMatch::publishes) else { return };
         let Ok(netns) = port.spec.socket_netns(&self.plane.resources) else { return };
-        let request = PortQueues::new(self.plane, port).request(&netns, link, frames);
-        if let Err(error) = io_backend::receivers(&request) {
+        let request = PortQueues::new(self.plane, port).open_request(&netns, link, frames);
+        if let Err(error) = io_backend::receiving_stack(&request) {
             self.record_xdp_failure(&error);
         }
     }
 
     /// Switches between UDP sockets and AF_XDP as needed. If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
     fn switch_backend(&mut self) -> Result<(), WorkerError> {
-        let publishes = publishes(self.port);
+        let has_published = has_dsr_ports(self.port);
         let peer = self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer);
         if self.port.is_raw() && needs_switch(self.port) {
             self.replace_backend(|request| io_backend::reopen_sockets(request, peer.as_ref()))?;
         }
         let Some(failure) = self.xdp_failure() else { return Ok(()) };
         match (&*failure, peer) {
-            _ if !publishes => *failure = None,
+            _ if !has_published => *failure = None,
             (Some(XdpUnavailable { last_attempt, backoff, .. }), _)
                 if last_attempt.elapsed() < *backoff => {}
             (_, Some(peer)) => self.record_xdp_failure(&peer),
@@ -178,7 +178,7 @@ impl<'a> UnderlayPort<'a> {
         let Some(frame_match) = port.spec.frame_match() else { return Ok(()) };
         let netns = port.spec.socket_netns(&plane.resources).map_err(IoBackendError::from);
         let result = netns.and_then(|netns| {
-            open(&PortQueues::new(plane, port).request(&netns, link, frame_match))
+            open(&PortQueues::new(plane, port).open_request(&netns, link, frame_match))
         });
         let OpenedBackend { placements, backend } = match result {
             Ok(result) => result,
@@ -219,17 +219,17 @@ impl<'a> UnderlayPort<'a> {
 pub(super) fn needs_switch(port: &Port) -> bool {
     match &port.device {
         Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
-            publishes(port) && refused.is_none()
+            has_dsr_ports(port) && refused.is_none()
         }
         // Ignore the peer's route while the link is down, as it is after attaching XDP: any route may then use another device.
         Device::Driven { link, .. } if port.xdp_unreachable_peer.is_some() => link.running,
         Device::Driven { drive, .. } => {
-            *drive.why() == BackendReason::Published && !publishes(port)
+            *drive.why() == BackendReason::Published && !has_dsr_ports(port)
         }
         _ => false,
     }
 }
 
-fn publishes(port: &Port) -> bool {
+fn has_dsr_ports(port: &Port) -> bool {
     port.spec.frame_match().is_some_and(|frame_match| frame_match.publishes())
 }

@@ -19,7 +19,7 @@ pub(super) struct Backends {
     /// The targets for the socket's own port, in order of preference.
     pub targets: watch::Receiver<Vec<SocketAddr>>,
     /// The ports that are redirected to the socket.
-    pub range: Option<(RangeInclusive<u16>, OriginalPorts)>,
+    pub port_range: Option<(RangeInclusive<u16>, OriginalPorts)>,
 }
 
 /// A handle to the thread that looks up original destination ports in conntrack, which needs a capability that the proxy's thread lacks.
@@ -34,7 +34,7 @@ impl Backends {
     /// The targets for a client, offset by its original destination port.
     pub(super) async fn of(&self, local: SocketAddr, remote: SocketAddr) -> Vec<SocketAddr> {
         let mut targets = self.targets.borrow().clone();
-        if let Some((ports, original)) = &self.range
+        if let Some((ports, original)) = &self.port_range
             && let Some(port) = original.find(self.protocol, [local, remote]).await
             && ports.contains(&port)
         {

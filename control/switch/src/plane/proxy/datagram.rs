@@ -26,7 +26,7 @@ enum Local {
 
 impl Client {
     /// The local and the remote address, for a socket bound to `bound`.
-    pub(super) fn ends(self, bound: SocketAddr) -> (SocketAddr, SocketAddr) {
+    pub(super) fn socket_pair(self, bound: SocketAddr) -> (SocketAddr, SocketAddr) {
         let local = match self.local {
             Some(Local::V4(address)) => address.to_ne_bytes().into(),
             Some(Local::V6(address)) => address.into(),
@@ -43,9 +43,9 @@ pub(super) fn enable_packet_info(socket: &OwnedFd) -> io::Result<()> {
 }
 
 pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, Client)> {
-    let (mut parts, mut control) = ([IoSliceMut::new(bytes)], nix::cmsg_space!(in6_pktinfo));
+    let (mut iovecs, mut control) = ([IoSliceMut::new(bytes)], nix::cmsg_space!(in6_pktinfo));
     let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
-    let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut control), flags)?;
+    let message = recvmsg::<SockaddrStorage>(fd, &mut iovecs, Some(&mut control), flags)?;
     let local = message.cmsgs()?.find_map(|control| match control {
         ControlMessageOwned::Ipv4PacketInfo(info) => Some(Local::V4(info.ipi_spec_dst.s_addr)),
         ControlMessageOwned::Ipv6PacketInfo(info) => Some(Local::V6(info.ipi6_addr.s6_addr)),

@@ -4,12 +4,12 @@ use netlink_packet_core::NLM_F_DUMP;
 
 use super::super::netfilter::{ANY_FAMILY, Attributes, INET, Message, text};
 use super::super::{Context, Error};
-use super::{NFTABLES, Nftables};
+use super::{NFT_SUBSYS, Nftables};
 
-const GET_CHAIN: u16 = NFTABLES << 8 | 4;
-const GET_RULE: u16 = NFTABLES << 8 | 7;
-const GET_ELEMENTS: u16 = NFTABLES << 8 | 13;
-const GET_GENERATION: u16 = NFTABLES << 8 | 16;
+const GET_CHAIN: u16 = NFT_SUBSYS << 8 | 4;
+const GET_RULE: u16 = NFT_SUBSYS << 8 | 7;
+const GET_ELEMENTS: u16 = NFT_SUBSYS << 8 | 13;
+const GET_GENERATION: u16 = NFT_SUBSYS << 8 | 16;
 const RULESET_CONTEXT: Context<'static> =
     Context { operation: "list", device: "the nftables ruleset" };
 
@@ -64,12 +64,12 @@ impl Nftables {
         let response =
             self.0.query(RULESET_CONTEXT, Message::new(GET_GENERATION, ANY_FAMILY, vec![]))?;
         let generation = response.and_then(|response| Attributes(&response.attributes).number(1));
-        generation.ok_or_else(|| RULESET_CONTEXT.unreadable("no generation"))
+        generation.ok_or_else(|| RULESET_CONTEXT.decode_error("no generation"))
     }
 
     /// The chains of all tables.
     pub fn chains(&mut self) -> Result<Vec<ListedChain>, Error> {
-        self.list(&Message::new(GET_CHAIN, ANY_FAMILY, vec![]), |family, chain| {
+        self.dump_objects(&Message::new(GET_CHAIN, ANY_FAMILY, vec![]), |family, chain| {
             let hook = chain.nested(4);
             Some(ListedChain {
                 id: ChainId { family, table: chain.text(1)?, name: chain.text(3)? },
@@ -85,7 +85,7 @@ impl Nftables {
         let expressions = |rule: Attributes<'_>| -> Vec<Expression> {
             rule.nested(4).filter_map(|(_, bytes)| read_expression(bytes)).collect()
         };
-        self.list(&Message::new(GET_RULE, family, filter), |family, rule| {
+        self.dump_objects(&Message::new(GET_RULE, family, filter), |family, rule| {
             Some(ListedRule {
                 chain: ChainId { family, table: rule.text(1)?, name: rule.text(2)? },
                 handle: u64::from_be_bytes(rule.bytes(3)?.try_into().ok()?),
@@ -106,14 +106,14 @@ impl Nftables {
         let dump = self.0.encode([(Message::new(GET_ELEMENTS, chain.family, filter), NLM_F_DUMP)]);
         let mut elements = Vec::new();
         self.0.exchange(RULESET_CONTEXT, &dump, &mut |part: Message| {
-            let list = Attributes(&part.attributes).nested(3);
-            elements.extend(list.map(|(_, element)| element.to_vec()));
+            let element_list = Attributes(&part.attributes).nested(3);
+            elements.extend(element_list.map(|(_, element)| element.to_vec()));
             elements.len() <= limit
         })?;
         Ok((elements.len() <= limit).then_some(elements))
     }
 
-    fn list<T>(
+    fn dump_objects<T>(
         &mut self,
         request: &Message,
         parse: impl Fn(u8, Attributes<'_>) -> Option<T>,

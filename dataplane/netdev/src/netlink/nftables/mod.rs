@@ -20,9 +20,9 @@ pub use table::{Chain, ChainKind, Hook, Table};
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
 /// `NFNL_SUBSYS_NFTABLES`, in the upper byte of a message's type.
-const NFTABLES: u16 = 10;
-const NEW_TABLE: u16 = NFTABLES << 8;
-const DELETE_TABLE: u16 = NFTABLES << 8 | 2;
+const NFT_SUBSYS: u16 = 10;
+const NEW_TABLE: u16 = NFT_SUBSYS << 8;
+const DELETE_TABLE: u16 = NFT_SUBSYS << 8 | 2;
 const NLM_F_APPEND: u16 = 0x800;
 
 /// A connection to nftables of the namespace in which it was opened. Keep it open between changes:
@@ -62,8 +62,8 @@ impl Nftables {
 
     /// Sends the messages as one transaction, and waits for its commit.
     fn commit(&mut self, context: Context<'_>, messages: Vec<Message>) -> Result<(), Error> {
-        let [high, low] = NFTABLES.to_be_bytes();
-        let delimiter =
+        let [high, low] = NFT_SUBSYS.to_be_bytes();
+        let batch_marker =
             |kind| (Message { kind, header: [ANY_FAMILY, 0, high, low], attributes: vec![] }, 0);
         let count = messages.len();
         let changes = (1..).zip(messages).map(|(number, message)| {
@@ -73,7 +73,7 @@ impl Nftables {
         // All messages share one sequence number, so an error for any of them is the batch's
         // response.
         let batch = self.0.encode(
-            [delimiter(BATCH_BEGIN)].into_iter().chain(changes).chain([delimiter(BATCH_END)]),
+            [batch_marker(BATCH_BEGIN)].into_iter().chain(changes).chain([batch_marker(BATCH_END)]),
         );
         // The send buffer must hold the whole transaction, which is one datagram. If enlarging it fails, the send reports the error.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);

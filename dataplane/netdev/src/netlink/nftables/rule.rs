@@ -211,9 +211,9 @@ impl Match {
         };
         let port = |offset, test| vec![payload(TRANSPORT_HEADER, offset, 2), test];
         match self {
-            Self::Input(name) => meta(6, &device(name)),
-            Self::Output(name) => meta(7, &device(name)),
-            Self::InputKind(kind) => meta(26, &device(kind)),
+            Self::Input(name) => meta(6, &padded_name(name)),
+            Self::Output(name) => meta(7, &padded_name(name)),
+            Self::InputKind(kind) => meta(26, &padded_name(kind)),
             Self::IsIpv4(is_v4) => meta(15, &[family(*is_v4)]),
             Self::Protocol(protocol) => meta(16, &[*protocol]),
             Self::Source(prefix) => address(*prefix, SOURCE_OFFSETS, must_match),
@@ -234,7 +234,7 @@ impl Match {
 impl Action {
     fn encode(&self) -> Vec<Vec<u8>> {
         const NAT_RANGE_PROTO_SPECIFIED: u32 = 2;
-        let load = |register, value: &[u8]| {
+        let immediate = |register, value: &[u8]| {
             expression("immediate", &[number(1, register), data_attribute(2, value)])
         };
         let verdict = |code| {
@@ -246,11 +246,11 @@ impl Action {
                 "nat",
                 &[(1, kind), (2, family(to.is_ipv4()).into()), (3, REG_1)],
             );
-            vec![load(REG_1, &octets(*to)), nat]
+            vec![immediate(REG_1, &octets(*to)), nat]
         };
         let with_ports = |ports: &RangeInclusive<u16>, nat| {
             let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
-            vec![load(REG_1, &first), load(REG_2, &last), nat]
+            vec![immediate(REG_1, &first), immediate(REG_2, &last), nat]
         };
         // The NAT family is `inet`, because with `ip` or `ip6`, `nft list ruleset` prints a rule that `nft` cannot parse.
         let port_nat = |kind| {
@@ -343,6 +343,6 @@ fn data_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 /// A device's name or kind, zero-padded to the 16 bytes that the kernel loads into a register.
-pub(super) fn device(name: &str) -> Vec<u8> {
+pub(super) fn padded_name(name: &str) -> Vec<u8> {
     name.bytes().chain([0; 16]).take(16).collect()
 }

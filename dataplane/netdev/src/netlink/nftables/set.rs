@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
 use super::super::netfilter::{attribute, nested, number, octets};
-use super::rule::device;
+use super::rule::padded_name;
 
 /// The contents of a set or map of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,17 +65,19 @@ impl Set {
             Self::Prefixes(is_v4, prefixes) => {
                 intervals(prefixes.iter().map(bounds), if *is_v4 { 4 } else { 16 })
             }
-            Self::Devices(names) => names.iter().map(|name| key_element(device(name))).collect(),
+            Self::Devices(names) => {
+                names.iter().map(|name| key_element(padded_name(name))).collect()
+            }
             Self::DevicePairs(names) => {
-                names.iter().map(|name| key_element(device(name).repeat(2))).collect()
+                names.iter().map(|name| key_element(padded_name(name).repeat(2))).collect()
             }
             Self::DynamicDevicePairs => Vec::new(),
             Self::Sockets(_, pairs) => {
-                let pair = |(port, to): &(u16, SocketAddr)| {
+                let map_element = |(port, to): &(u16, SocketAddr)| {
                     let data = [&octets(to.ip())[..], &to.port().to_be_bytes(), &[0; 2]].concat();
                     element(&port.to_be_bytes(), nested(2, &[attribute(1, &data)]))
                 };
-                pairs.iter().map(pair).collect()
+                pairs.iter().map(map_element).collect()
             }
         }
     }

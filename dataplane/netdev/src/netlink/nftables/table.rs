@@ -3,12 +3,12 @@
 use std::ops::RangeInclusive;
 
 use super::super::netfilter::{INET, Message, nested, number, text};
-use super::{NFTABLES, Rule, Set};
+use super::{NFT_SUBSYS, Rule, Set};
 
-const NEW_CHAIN: u16 = NFTABLES << 8 | 3;
-const NEW_RULE: u16 = NFTABLES << 8 | 6;
-const NEW_SET: u16 = NFTABLES << 8 | 9;
-const NEW_ELEMENTS: u16 = NFTABLES << 8 | 12;
+const NEW_CHAIN: u16 = NFT_SUBSYS << 8 | 3;
+const NEW_RULE: u16 = NFT_SUBSYS << 8 | 6;
+const NEW_SET: u16 = NFT_SUBSYS << 8 | 9;
+const NEW_ELEMENTS: u16 = NFT_SUBSYS << 8 | 12;
 /// Elements per message, whose attributes are limited to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::*;
-use crate::testing::host;
+use crate::testing::host_with_veth;
 
 fn table() -> Table {
     let device = || "out".to_owned();
@@ -39,7 +39,7 @@ fn table() -> Table {
 
 #[test]
 fn a_table_is_replaced_listed_and_removed() {
-    let (namespace, _) = host();
+    let (namespace, _) = host_with_veth();
     let test = || {
         let mut nftables = Nftables::open().unwrap();
         let generation = nftables.generation().unwrap();

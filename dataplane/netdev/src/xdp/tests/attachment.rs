@@ -27,7 +27,7 @@ fn attached(pins: &Pins, index: u32) -> (Program, Attached) {
 /// Flaps the peer's link, so that it sends IPv6 neighbour discovery.
 fn trigger_traffic() {
     let mut netlink = Netlink::open().unwrap();
-    let peer = netlink.existing("b0").index;
+    let peer = netlink.expect_link("b0").index;
     netlink.set_down(peer).unwrap();
     netlink.set_up(peer).unwrap();
 }
@@ -46,10 +46,10 @@ fn detach_removes_the_program_and_its_pins() {
             let mode = mode.unwrap_or(Mode::Driver);
             assert_eq!(attached, Attached { mode, adoption: Adoption::New });
             assert_eq!(fixture.attached_program().unwrap().mode, mode);
-            assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);
+            assert_eq!(fixture.pin_names(), ["counters", "link", "sockets"]);
             program.detach().unwrap();
             assert_eq!(fixture.attached_program(), None);
-            assert!(fixture.pinned().is_empty());
+            assert!(fixture.pin_names().is_empty());
         }
     });
 }
@@ -61,7 +61,7 @@ fn removal_from_another_namespace_detaches_and_unpins_the_program() {
     let (program, _) = fixture.run(|| attached(&pins, fixture.index));
     // This thread is outside the device's namespace, so use `abandon`: `detach` could not check its result here.
     program.abandon().unwrap();
-    assert!(fixture.pinned().is_empty());
+    assert!(fixture.pin_names().is_empty());
     wait_until("the program is detached", || fixture.attached_program().is_none());
     pins.close().unwrap();
 }
@@ -70,7 +70,7 @@ fn removal_from_another_namespace_detaches_and_unpins_the_program() {
 fn dropping_an_unattached_program_removes_its_pins() {
     with_fixture(|fixture, pins| {
         drop(Program::load_with_rules(&pins, fixture.index).unwrap());
-        assert!(fixture.pinned().is_empty());
+        assert!(fixture.pin_names().is_empty());
     });
 }
 
@@ -135,12 +135,12 @@ fn another_version_replaces_the_program_and_keeps_the_maps() {
         assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Replaced);
         assert_ne!(fixture.attached_program().unwrap().program, old_attachment.program);
         assert!(new_program.counters().unwrap().unserved >= old_count, "the same counters");
-        assert_eq!(fixture.pinned().len(), 9);
+        assert_eq!(fixture.pin_names().len(), 9);
         drop(new_program);
         // Replacing the rule-matching program with the redirect-all one unpins the rule maps.
         let (last_program, attached) = attached(&pins, fixture.index);
         assert_eq!(attached.adoption, Adoption::Replaced);
-        assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);
+        assert_eq!(fixture.pin_names(), ["counters", "link", "sockets"]);
         last_program.detach().unwrap();
     });
 }
@@ -151,7 +151,7 @@ fn pinned_map_with_another_layout_is_recreated() {
         let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
         old_program.set_rules([ENDPOINT_MAC]).unwrap();
         old_program.attach(None).unwrap();
-        let file = old_program.pins.file("stations");
+        let file = old_program.pins.pin_path("stations");
         drop(old_program);
         std::fs::remove_file(&file).unwrap();
         HashMap::<MapData, u32, u32>::create(3, 0).unwrap().pin(&file).unwrap();
@@ -175,7 +175,7 @@ fn previous_process_rules_apply_until_the_first_change() {
         let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
         assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Kept);
         let macs = |program: &Program| {
-            let map = MapData::from_pin(program.pins.file("stations")).unwrap();
+            let map = MapData::from_pin(program.pins.pin_path("stations")).unwrap();
             let map = HashMap::<_, [u8; 8], u32>::try_from(aya::maps::Map::HashMap(map)).unwrap();
             map.keys().count()
         };
@@ -201,7 +201,7 @@ fn maps_have_room_for_two_full_rule_sets_during_an_update() {
         };
         program.set_rules(macs(0)).unwrap();
         program.set_rules(macs(1 << 20)).unwrap();
-        let capacity = MapInfo::from_pin(program.pins.file("stations")).unwrap().max_entries();
+        let capacity = MapInfo::from_pin(program.pins.pin_path("stations")).unwrap().max_entries();
         assert_eq!(usize::try_from(capacity).unwrap(), 2 * MAX_MACS);
     });
 }
@@ -236,10 +236,10 @@ fn cleanup_removes_only_unlocked_bpf_pins() {
         let (live_program, _) = attached(&pins, index);
         assert!(pins.sweep().unwrap().is_empty(), "both are held");
         drop(orphan);
-        let swept = pins.sweep().unwrap();
-        assert_eq!(swept.len(), 1);
-        assert!(swept[0].starts_with(&format!("{}@", fixture.index)), "{swept:?}");
-        assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);
+        let removed_dirs = pins.sweep().unwrap();
+        assert_eq!(removed_dirs.len(), 1);
+        assert!(removed_dirs[0].starts_with(&format!("{}@", fixture.index)), "{removed_dirs:?}");
+        assert_eq!(fixture.pin_names(), ["counters", "link", "sockets"]);
         live_program.detach().unwrap();
     });
 }
@@ -260,7 +260,7 @@ fn locked_bpf_pins_of_a_previous_process_survive_cleanup() {
         assert_eq!(attached.adoption, Adoption::Kept);
         drop(program);
         InheritedPins::hold(&pins, fixture.index).unwrap().unwrap().remove().unwrap();
-        assert!(fixture.pinned().is_empty());
+        assert!(fixture.pin_names().is_empty());
     });
 }
 
@@ -270,7 +270,7 @@ fn detach_succeeds_after_the_device_is_deleted() {
         let (program, _) = attached(&pins, fixture.index);
         Netlink::open().unwrap().delete(fixture.index).unwrap();
         program.detach().unwrap();
-        assert!(fixture.pinned().is_empty());
+        assert!(fixture.pin_names().is_empty());
         let error = Program::load(&pins, fixture.index).unwrap_err();
         assert!(matches!(error, Error::NoDevice(index) if index == fixture.index));
     });

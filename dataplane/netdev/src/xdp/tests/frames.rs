@@ -30,7 +30,7 @@ pub(super) struct FrameSpec {
     pub(super) network: Network,
     pub(super) padding: usize,
     pub(super) truncation: Option<Index>,
-    pub(super) flips: Vec<(Index, u8)>,
+    pub(super) bit_flips: Vec<(Index, u8)>,
 }
 
 #[derive(Clone, Debug)]
@@ -91,8 +91,8 @@ impl FrameSpec {
             0 => Network::Ipv4 { destination: 1, option_words: 0, fragment: 0, id: 0, transport },
             _ => Network::Ipv6 { destination: 1, extensions: vec![], transport },
         };
-        let (tags, flips) = (vec![], vec![]);
-        Self { destination: HOST_MAC, tags, network, padding: 0, truncation: None, flips }
+        let (tags, bit_flips) = (vec![], vec![]);
+        Self { destination: HOST_MAC, tags, network, padding: 0, truncation: None, bit_flips }
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {
@@ -101,7 +101,7 @@ impl FrameSpec {
         frame.extend(tags.flat_map(u16::to_be_bytes));
         self.network.write(&mut frame);
         frame.extend(std::iter::repeat_n(0, self.padding));
-        for (index, bits) in &self.flips {
+        for (index, bits) in &self.bit_flips {
             let index = index.index(frame.len());
             frame[index] ^= bits;
         }
@@ -118,15 +118,15 @@ impl Network {
             Self::Other(ethertype) => frame.extend(ethertype.to_be_bytes()),
             Self::Ipv4 { destination, option_words, fragment, id, transport } => {
                 let (body, next) = transport.bytes();
-                let header = 20 + 4 * usize::from(*option_words);
+                let header_len = 20 + 4 * usize::from(*option_words);
                 frame.extend(ethernet::IPV4.to_be_bytes());
                 frame.extend([0x45 + option_words, 0]);
-                frame.extend(u16::try_from(header + body.len()).unwrap().to_be_bytes());
+                frame.extend(u16::try_from(header_len + body.len()).unwrap().to_be_bytes());
                 frame.extend([id.to_be_bytes(), fragment.to_be_bytes()].concat());
                 frame.extend([64, next, 0, 0]);
                 frame.extend(address(LOCAL_ADDRESSES[0], PEER_LAST_OCTET));
                 frame.extend(address(LOCAL_ADDRESSES[0], *destination));
-                frame.extend(std::iter::repeat_n(1, header - 20));
+                frame.extend(std::iter::repeat_n(1, header_len - 20));
                 frame.extend(body);
             }
             Self::Ipv6 { destination, extensions, transport } => {
@@ -240,8 +240,8 @@ fn any_spec() -> impl Strategy<Value = FrameSpec> {
     let truncation = prop_oneof![6 => Just(None), 1 => any::<Index>().prop_map(Some)];
     let flips = prop_oneof![6 => Just(vec![]), 1 => vec((any::<Index>(), any::<u8>()), 1..4)];
     (destination, tags, any_network(), 0..20_usize, truncation, flips).prop_map(|parts| {
-        let (destination, tags, network, padding, truncation, flips) = parts;
-        FrameSpec { destination, tags, network, padding, truncation, flips }
+        let (destination, tags, network, padding, truncation, bit_flips) = parts;
+        FrameSpec { destination, tags, network, padding, truncation, bit_flips }
     })
 }
 

@@ -33,7 +33,7 @@ impl Fixture {
         Pins::open(&self.bpffs, "67").unwrap()
     }
 
-    fn pinned(&self) -> Vec<String> {
+    fn pin_names(&self) -> Vec<String> {
         let names = |path: PathBuf| -> Vec<PathBuf> {
             fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect()
         };

@@ -65,18 +65,18 @@ impl Oracle {
             }
         }
         match ethertype {
-            ethernet::IPV4 => self.ipv4(rest),
-            ethernet::IPV6 => self.ipv6(rest),
+            ethernet::IPV4 => self.classify_ipv4(rest),
+            ethernet::IPV6 => self.classify_ipv6(rest),
             _ => Ok(Passed),
         }
     }
 
-    fn ipv4(&mut self, packet: &[u8]) -> Result<Outcome, Truncated> {
+    fn classify_ipv4(&mut self, packet: &[u8]) -> Result<Outcome, Truncated> {
         let header: [u8; 20] = *packet.first_chunk().ok_or(Truncated)?;
         let [version_length, _, total_high, total_low, id_high, id_low, high, low, ..] = header;
-        let total = usize::from(u16::from_be_bytes([total_high, total_low]));
-        let length = usize::from(version_length % 16) * 4;
-        if version_length / 16 != 4 || length < 20 || total < length {
+        let total_len = usize::from(u16::from_be_bytes([total_high, total_low]));
+        let header_len = usize::from(version_length % 16) * 4;
+        if version_length / 16 != 4 || header_len < 20 || total_len < header_len {
             return Err(Truncated);
         }
         let address = |offset: usize| IpAddr::from(*header[offset..].first_chunk::<4>().unwrap());
@@ -87,11 +87,11 @@ impl Oracle {
             is_first: high & 0x1f == 0 && low == 0,
             more_fragments: high & 0x20 != 0,
         };
-        let bytes = &packet[..total.min(packet.len())];
-        self.packet(&ip, bytes.get(length..).unwrap_or_default(), total - length)
+        let bytes = &packet[..total_len.min(packet.len())];
+        self.packet(&ip, bytes.get(header_len..).unwrap_or_default(), total_len - header_len)
     }
 
-    fn ipv6(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
+    fn classify_ipv6(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
         let version_word = take::<4>(&mut rest)?;
         let length = usize::from(take_u16(&mut rest)?);
         let [next, _hops] = take::<2>(&mut rest)?;
@@ -138,7 +138,7 @@ impl Oracle {
         if !ip.is_first {
             return Ok(if self.first_fragments.contains(&ip.packet) { Redirected } else { Passed });
         }
-        let outcome = self.transport(ip, destination, rest, ip_len).unwrap_or(Malformed);
+        let outcome = self.classify_l4(ip, destination, rest, ip_len).unwrap_or(Malformed);
         if ip.more_fragments && outcome == Redirected {
             self.first_fragments.insert(ip.packet);
         } else if ip.more_fragments {
@@ -147,7 +147,7 @@ impl Oracle {
         Ok(outcome)
     }
 
-    fn transport(
+    fn classify_l4(
         &self,
         ip: &IpHeader,
         destination: IpAddr,
@@ -163,12 +163,12 @@ impl Oracle {
             }
             protocol::ICMP | protocol::ICMPV6 => {
                 let is_v4 = ip.protocol == protocol::ICMP;
-                let is_ours = |(source, protocol, port): (IpAddr, u8, u16)| {
+                let is_our_port = |(source, protocol, port): (IpAddr, u8, u16)| {
                     source == destination
                         && transport(protocol)
                             .is_some_and(|transport| self.has_port(source, transport, port))
                 };
-                let quotes_our_port = quoted_source(rest, is_v4).is_some_and(is_ours);
+                let quotes_our_port = quoted_source(rest, is_v4).is_some_and(is_our_port);
                 return Ok(verdict(quotes_our_port && !ip.more_fragments));
             }
             protocol => match transport(protocol) {
@@ -187,10 +187,10 @@ impl Oracle {
             return Err(Truncated);
         }
         let ip_len = ip_len.min(length) - 8;
-        self.datagram(ip, port, &rest[..ip_len.min(rest.len())], ip_len)
+        self.classify_udp(ip, port, &rest[..ip_len.min(rest.len())], ip_len)
     }
 
-    fn datagram(
+    fn classify_udp(
         &self,
         ip: &IpHeader,
         port: u16,

@@ -33,7 +33,7 @@ struct Classifier {
 }
 
 impl Classifier {
-    fn with(rules: &[Rule]) -> Self {
+    fn with_rules(rules: &[Rule]) -> Self {
         let fixture = Fixture::new();
         let pins = fixture.pins();
         let mut program = fixture.run(|| Program::load_with_rules(&pins, fixture.index).unwrap());
@@ -43,16 +43,16 @@ impl Classifier {
 
     /// Runs the program, and checks that its counters agree with its action.
     fn classify(&mut self, frame: &[u8]) -> Outcome {
-        let before = self.program.counters().unwrap();
+        let old_counters = self.program.counters().unwrap();
         let options = TestRunOptions { data_in: Some(frame), ..TestRunOptions::default() };
-        let result = self.program.xdp().unwrap().test_run(options).unwrap().return_value;
-        let after = self.program.counters().unwrap();
+        let result = self.program.loaded_xdp().unwrap().test_run(options).unwrap().return_value;
+        let new_counters = self.program.counters().unwrap();
         let deltas = [
-            after.taken - before.taken,
-            after.passed - before.passed,
-            after.unserved - before.unserved,
-            after.malformed - before.malformed,
-            after.fragments - before.fragments,
+            new_counters.taken - old_counters.taken,
+            new_counters.passed - old_counters.passed,
+            new_counters.unserved - old_counters.unserved,
+            new_counters.malformed - old_counters.malformed,
+            new_counters.fragments - old_counters.fragments,
         ];
         match (result, deltas) {
             (XDP_DROP, [0, 0, 1, 0, 0]) => Outcome::Redirected,
@@ -65,7 +65,7 @@ impl Classifier {
 
     /// Backdates the recorded first fragments.
     fn age_fragments(&mut self, seconds: i64) {
-        let map = MapData::from_pin(self.program.pins.file("fragments")).unwrap();
+        let map = MapData::from_pin(self.program.pins.pin_path("fragments")).unwrap();
         let mut map = HashMap::<_, [u8; 40], u64>::try_from(Map::LruHashMap(map)).unwrap();
         let now = clock_gettime(ClockId::Monotonic);
         let timestamp = u64::try_from((now.tv_sec - seconds).max(0) * 1_000_000_000).unwrap();
@@ -79,7 +79,7 @@ impl Classifier {
     }
 }
 
-fn ports(family: usize, transport: Transport, first: u16, last: u16) -> Rule {
+fn port_rule(family: usize, transport: Transport, first: u16, last: u16) -> Rule {
     let ports = PortRange::new(first, last).unwrap();
     Rule::Ports { address: LOCAL_ADDRESSES[family], transport, ports }
 }
@@ -88,7 +88,7 @@ fn vxlan(family: usize, port: u16, vni: u32) -> Rule {
     Rule::Vxlan { address: LOCAL_ADDRESSES[family], port, vni: Vni::new(vni).unwrap() }
 }
 
-fn esp(family: usize) -> Rule {
+fn esp_rule(family: usize) -> Rule {
     Rule::Esp { address: LOCAL_ADDRESSES[family], spis: SpiPrefix::new(0xd000_0000, 4).unwrap() }
 }
 
@@ -98,14 +98,14 @@ fn vxlan_frame(family: usize, vni: u32) -> FrameSpec {
 
 #[test]
 fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
-    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
+    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
     let tagged = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
     let (right_vni, wrong_vni) = (vxlan_frame(0, 7).bytes(), vxlan_frame(0, 8).bytes());
     let mut run = |frame: &[u8]| {
         let mut out = vec![0; 2048];
         let (data_in, data_out) = (Some(frame), Some(&mut out[..]));
         let options = TestRunOptions { data_in, data_out, ..TestRunOptions::default() };
-        let result = xdp.program.xdp().unwrap().test_run(options).unwrap();
+        let result = xdp.program.loaded_xdp().unwrap().test_run(options).unwrap();
         out.truncate(result.data_size_out.try_into().unwrap());
         (result.return_value, out)
     };
@@ -120,23 +120,23 @@ fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
 
 #[test]
 fn program_and_oracle_agree_on_any_frame_under_any_rules() {
-    let pool = vec![
+    let rule_pool = vec![
         Rule::Station(ENDPOINT_MAC),
         Rule::Station(MacAddr([2, 0, 0, 0, 0, 7])),
-        ports(0, Transport::Udp, 53, 53),
-        ports(0, Transport::Tcp, 2040, 2060),
-        ports(1, Transport::Tcp, 2040, 2060),
-        ports(1, Transport::Udp, 1, 65535),
+        port_rule(0, Transport::Udp, 53, 53),
+        port_rule(0, Transport::Tcp, 2040, 2060),
+        port_rule(1, Transport::Tcp, 2040, 2060),
+        port_rule(1, Transport::Udp, 1, 65535),
         vxlan(0, 4789, 7),
         vxlan(0, 4789, 8),
         vxlan(0, 4500, 7),
         vxlan(1, 4789, 7),
-        esp(0),
-        esp(1),
+        esp_rule(0),
+        esp_rule(1),
     ];
-    let max_rules = pool.len();
-    let cases = (subsequence(pool, 0..=max_rules), vec(any_frame(), 1..17));
-    let state = RefCell::new((Classifier::with(&[]), Oracle::default()));
+    let max_rules = rule_pool.len();
+    let cases = (subsequence(rule_pool, 0..=max_rules), vec(any_frame(), 1..17));
+    let state = RefCell::new((Classifier::with_rules(&[]), Oracle::default()));
     let config = Config { cases: 2_000, failure_persistence: None, ..Config::default() };
     let outcome_counts = RefCell::new([0; 4]);
     let outcome = TestRunner::new(config).run(&cases, |(rules, frames)| {
@@ -161,7 +161,7 @@ fn program_and_oracle_agree_on_any_frame_under_any_rules() {
 
 #[test]
 fn mac_rule_matches_in_any_vlan_but_not_broadcast() {
-    let mut xdp = Classifier::with(&[Rule::Station(ENDPOINT_MAC)]);
+    let mut xdp = Classifier::with_rules(&[Rule::Station(ENDPOINT_MAC)]);
     for tags in [vec![], vec![(0x8100, 42)], vec![(0x88a8, 7), (0x8100, 42), (0x8100, 1)]] {
         let to = |destination| FrameSpec { destination, tags: tags.clone(), ..vxlan_frame(0, 7) };
         assert!(xdp.redirects(&to(ENDPOINT_MAC)));
@@ -177,8 +177,8 @@ fn mac_rule_matches_in_any_vlan_but_not_broadcast() {
 
 #[test]
 fn port_range_is_inclusive() {
-    let rules = [0, 1].map(|family| ports(family, Transport::Tcp, 2047, 2049));
-    let mut xdp = Classifier::with(&rules);
+    let rules = [0, 1].map(|family| port_rule(family, Transport::Tcp, 2047, 2049));
+    let mut xdp = Classifier::with_rules(&rules);
     for family in [0, 1] {
         for port in 2040..2060 {
             let tcp = xdp.redirects(&FrameSpec::of(family, Upper::Tcp { port }));
@@ -194,7 +194,7 @@ fn port_range_is_inclusive() {
 
 #[test]
 fn vxlan_rule_matches_only_its_port_and_vni() {
-    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for family in [0, 1] {
         assert!(xdp.redirects(&vxlan_frame(family, 7)));
         assert!(!xdp.redirects(&vxlan_frame(family, 8)), "a foreign VNI");
@@ -210,7 +210,7 @@ fn vxlan_rule_matches_only_its_port_and_vni() {
 
 #[test]
 fn ike_and_foreign_spis_pass_to_the_kernel() {
-    let mut xdp = Classifier::with(&[esp(0), esp(1)]);
+    let mut xdp = Classifier::with_rules(&[esp_rule(0), esp_rule(1)]);
     for family in [0, 1] {
         for (spi, is_ours) in [(0xd000_0001, true), (0xdfff_ffff, true), (0xc000_0001, false)] {
             assert_eq!(xdp.redirects(&FrameSpec::of(family, Upper::Esp { spi })), is_ours);
@@ -228,7 +228,7 @@ fn ike_and_foreign_spis_pass_to_the_kernel() {
 
 #[test]
 fn ip_options_and_extension_headers_are_skipped() {
-    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for option_words in 0..=10 {
         let mut spec = vxlan_frame(0, 7);
         let Network::Ipv4 { option_words: words, .. } = &mut spec.network else { unreachable!() };
@@ -254,8 +254,8 @@ fn ip_options_and_extension_headers_are_skipped() {
 
 #[test]
 fn later_fragments_get_the_verdict_of_the_first() {
-    let udp = |family| ports(family, Transport::Udp, 67, 67);
-    let mut xdp = Classifier::with(&[udp(0), udp(1)]);
+    let udp = |family| port_rule(family, Transport::Udp, 67, 67);
+    let mut xdp = Classifier::with_rules(&[udp(0), udp(1)]);
     let to_port = |family, port| FrameSpec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
     for family in [0, 1] {
         let [bound_port, other_port] = [67, 68].map(|port| fragment(to_port(family, port), true));
@@ -274,7 +274,7 @@ fn later_fragments_get_the_verdict_of_the_first() {
 
 #[test]
 fn fragmented_vxlan_is_passed_and_counted() {
-    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for family in [0, 1] {
         let first_fragment = |vni| fragment(vxlan_frame(family, vni), true).bytes();
         assert_eq!(xdp.classify(&first_fragment(7)), Outcome::Fragmented);
@@ -297,7 +297,7 @@ fn fragment(mut spec: FrameSpec, is_first: bool) -> FrameSpec {
 
 #[test]
 fn multi_buffer_frame_is_classified_by_its_first_buffer() {
-    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7)]);
+    let mut xdp = Classifier::with_rules(&[vxlan(0, 4789, 7)]);
     for (vni, expected) in [(7, Outcome::Redirected), (8, Outcome::Passed)] {
         let mut frame = vxlan_frame(0, vni).bytes();
         frame.resize(9014, 0);

@@ -8,31 +8,31 @@ use super::*;
 
 #[derive(Clone, Copy, Debug)]
 struct Endpoint {
-    host: u8,
+    host_number: u8,
     port: u16,
 }
 
 fn endpoints(flow: u8) -> [Endpoint; 2] {
     let port = 40_000 + 257 * u16::from(flow);
-    [Endpoint { host: 1, port }, Endpoint { host: 2 + flow % 3, port: 443 }]
+    [Endpoint { host_number: 1, port }, Endpoint { host_number: 2 + flow % 3, port: 443 }]
 }
 
 impl Endpoint {
     fn mac(self) -> [u8; 6] {
-        [2, 0, 0, 0, 0, self.host]
+        [2, 0, 0, 0, 0, self.host_number]
     }
 
     fn v4(self) -> [u8; 4] {
-        [10, 0, 9, self.host]
+        [10, 0, 9, self.host_number]
     }
 
     fn v6(self) -> [u8; 16] {
-        [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, self.host]
+        [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, self.host_number]
     }
 }
 
 /// Frames of one flow in one direction: TCP and UDP, over IPv4 (once with options) and IPv6.
-fn frames(from: Endpoint, to: Endpoint) -> [Vec<u8>; 5] {
+fn flow_frames(from: Endpoint, to: Endpoint) -> [Vec<u8>; 5] {
     let ethernet = || PacketBuilder::ethernet2(from.mac(), to.mac());
     let ipv4 = || ethernet().ipv4(from.v4(), to.v4(), 64);
     let ipv6 = || ethernet().ipv6(from.v6(), to.v6(), 64);
@@ -66,7 +66,7 @@ fn fanout_is_symmetric_and_uses_all_sockets() {
     let mut used_sockets: [HashSet<usize>; 5] = Default::default();
     for flow in 0..67 {
         let [client, server] = endpoints(flow);
-        let pairs = frames(client, server).into_iter().zip(frames(server, client));
+        let pairs = flow_frames(client, server).into_iter().zip(flow_frames(server, client));
         for ((forward, reverse), used_sockets) in pairs.zip(&mut used_sockets) {
             let socket = socket_for(&forward);
             assert_eq!(socket_for(&reverse), socket, "{client:?} {server:?}");
@@ -81,7 +81,7 @@ fn vlan_tag_does_not_change_the_fanout_socket() {
     let mut socket_for = fanout_group();
     for flow in 0..67 {
         let [client, server] = endpoints(flow);
-        for frame in frames(client, server) {
+        for frame in flow_frames(client, server) {
             assert_eq!(socket_for(&with_tags(&frame, &[(0x8100, 0x200a)])), socket_for(&frame));
         }
     }
@@ -92,7 +92,7 @@ fn all_fragments_of_a_packet_reach_one_socket() {
     let (mut socket_for, mut used_sockets) = (fanout_group(), HashSet::new());
     for host in 0..67 {
         let [client, mut server] = endpoints(host);
-        server.host = 2 + host;
+        server.host_number = 2 + host;
         let [first, later] =
             [0, 9].map(|offset| fragments(client, server, offset).map(|frame| socket_for(&frame)));
         assert_eq!(first, later);

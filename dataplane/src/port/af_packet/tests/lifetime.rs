@@ -48,10 +48,10 @@ fn receiving_resumes_after_a_link_flap() {
         veth.switch.netlink().set_up(veth.near).unwrap();
         veth.wait_until_running();
         veth.assert_status(ReceiveStatus::Empty);
-        assert_eq!(veth.queues[0].link, LinkState::Down);
+        assert_eq!(veth.queues[0].link_state, LinkState::Down);
         veth.send_frame();
         assert_eq!(veth.drain().len(), 1);
-        assert_eq!(veth.queues[0].link, LinkState::Up);
+        assert_eq!(veth.queues[0].link_state, LinkState::Up);
     }
 }
 

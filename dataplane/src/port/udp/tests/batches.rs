@@ -18,7 +18,7 @@ impl Host {
     }
 
     /// Receives all queued payloads, grouped by packet.
-    fn batches(&mut self) -> Vec<Vec<Vec<u8>>> {
+    fn receive_batches(&mut self) -> Vec<Vec<Vec<u8>>> {
         let (queue, mut packets) = (self.queue.as_mut().unwrap(), Vec::new());
         while queue.receive_batches(&mut self.pool, &mut packets, BUDGET, Nanos(0), &self.counters)
             == ReceiveStatus::More
@@ -36,11 +36,11 @@ impl Host {
 
 #[test]
 fn gso_batches_are_regrouped_into_maximum_size_messages() {
-    let mut host = Host::with(&Namespace::new(), &Options::on(LOOPBACK[0], esp::UDP_PORT));
+    let mut host = Host::in_namespace(&Namespace::new(), &Options::on(LOOPBACK[0], esp::UDP_PORT));
     let sent = payloads(100, 1472, 67);
     let refused = host.transmit_batches(&[&sent[..46], &sent[46..48], &sent[48..94], &sent[94..]]);
     assert_eq!(refused, Refused::default());
-    assert!(host.batches() == [&sent[..44], &sent[44..88], &sent[88..]]);
+    assert!(host.receive_batches() == [&sent[..44], &sent[44..88], &sent[88..]]);
 }
 
 proptest! {
@@ -55,7 +55,7 @@ proptest! {
         v6 in any::<bool>(),
     ) {
         let options = Options::on(LOOPBACK[usize::from(v6)], esp::UDP_PORT);
-        let mut host = Host::with(&Namespace::new(), &options);
+        let mut host = Host::in_namespace(&Namespace::new(), &options);
         for (shapes, takes_batches) in rounds {
             let group = |(size, count, quarters): (usize, usize, usize)| {
                 let size = [68, 508, 512, 1472, 2756, 8972][size];
@@ -64,7 +64,7 @@ proptest! {
             let groups: Vec<_> = shapes.into_iter().map(group).collect();
             let refused = host.transmit_batches(&Vec::from_iter(groups.iter().map(Vec::as_slice)));
             prop_assert_eq!(refused, Refused::default());
-            let received = if takes_batches { host.batches().concat() } else { host.payloads() };
+            let received = if takes_batches { host.receive_batches().concat() } else { host.payloads() };
             prop_assert!(received == groups.concat());
         }
     }
@@ -75,7 +75,7 @@ fn gro_batches_stay_unsplit_only_on_the_esp_port() {
     let mut host = Host::on(LOOPBACK[0]);
     let sent = payloads(7, 1400, 1400);
     host.transmit_batches(&[&sent]);
-    assert!(host.batches().into_iter().eq(sent.chunks(1)));
+    assert!(host.receive_batches().into_iter().eq(sent.chunks(1)));
 }
 
 #[test]

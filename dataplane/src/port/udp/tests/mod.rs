@@ -45,17 +45,17 @@ impl Host {
 
     /// A host on a loopback address of a new namespace.
     fn on(address: IpAddr) -> Self {
-        Self::with(&Namespace::new(), &Options::on(address, PORT))
+        Self::in_namespace(&Namespace::new(), &Options::on(address, PORT))
     }
 
     /// Like [`Host::on`], with an MTU of 1,500.
     fn with_ethernet_mtu(address: IpAddr) -> Self {
         let namespace = Namespace::new();
         namespace.netlink().set_mtu(1, 1500).unwrap();
-        Self::with(&namespace, &Options::on(address, PORT))
+        Self::in_namespace(&namespace, &Options::on(address, PORT))
     }
 
-    fn with(namespace: &Namespace, options: &Options) -> Self {
+    fn in_namespace(namespace: &Namespace, options: &Options) -> Self {
         Self::new(open(namespace, options).unwrap().remove(0), GEOMETRY)
     }
 
@@ -106,8 +106,8 @@ impl Host {
     /// Receives all queued frames, and returns their payloads.
     fn payloads(&mut self) -> Vec<Vec<u8>> {
         let frames = self.drain();
-        let headers = if self.local.is_ipv4() { 42 } else { 62 };
-        frames.iter().map(|frame| frame[headers..].to_vec()).collect()
+        let headers_len = if self.local.is_ipv4() { 42 } else { 62 };
+        frames.iter().map(|frame| frame[headers_len..].to_vec()).collect()
     }
 }
 
@@ -146,8 +146,8 @@ fn frame(to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
     };
     let mut frame = Vec::new();
     ip.udp(flow, to.port()).write(&mut frame, payload).unwrap();
-    let checksum = frame.len() - payload.len() - 2;
-    frame[checksum..][..2].fill(0);
+    let checksum_offset = frame.len() - payload.len() - 2;
+    frame[checksum_offset..][..2].fill(0);
     frame
 }
 

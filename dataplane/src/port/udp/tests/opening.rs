@@ -52,7 +52,7 @@ fn open_fails_if_the_port_is_bound_even_with_reuseport() {
     assert_eq!(open(&namespace, &options).unwrap_err(), expected);
     drop(blocker);
     let sockets = open_again(&namespace, &options);
-    assert_eq!((sockets.len(), sockets[0].sending.len()), (3, 8));
+    assert_eq!((sockets.len(), sockets[0].send_fds.len()), (3, 8));
     assert_eq!(open(&namespace, &options).unwrap_err(), expected);
     // The same port is free on another address, and in the other family.
     open(&namespace, &Options::on("127.0.0.2".parse().unwrap(), PORT)).unwrap();
@@ -79,7 +79,7 @@ fn transmit_sockets_receive_nothing() {
     let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
     let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();
     let receive = |socket| rustix::net::recv(socket, &mut [0; 8][..], RecvFlags::empty());
-    for socket in &sockets.sending {
+    for socket in &sockets.send_fds {
         let sender = UdpSocket::from(socket.try_clone().unwrap());
         peer.send_to(&[7], sender.local_addr().unwrap()).unwrap();
         assert_eq!(receive(socket).unwrap_err(), Errno::AGAIN);

@@ -47,7 +47,7 @@ fn gro_batch_of_the_predicted_size_is_not_copied() {
         host.send(host.local, &sent);
         assert_eq!(host.drain().len(), sent.len(), "a wrong guess");
         host.send(host.local, &sent);
-        let slot_addresses = host.queue().buffers.addresses();
+        let slot_addresses = host.queue().buffers.slot_addresses();
         let batch = host.receive_all(257);
         let packet_addresses: Vec<_> = batch.iter().map(|p| p.frame().bytes().as_ptr()).collect();
         assert_eq!(packet_addresses, slot_addresses[..sent.len()], "datagrams of {size} bytes");
@@ -59,7 +59,7 @@ fn gro_batch_of_the_predicted_size_is_not_copied() {
 fn empty_and_maximum_size_datagrams_arrive() {
     for (address, max_len) in LOOPBACK.into_iter().zip([65_507, 65_527]) {
         let namespace = Namespace::new();
-        let mut host = Host::with(&namespace, &Options::on(address, PORT));
+        let mut host = Host::in_namespace(&namespace, &Options::on(address, PORT));
         let peer = namespace.run(|| UdpSocket::bind((address, 0))).unwrap();
         for size in [0, 1, 65_000, max_len, 0] {
             let sent = payload(2, 5, size);
@@ -73,7 +73,7 @@ fn empty_and_maximum_size_datagrams_arrive() {
 fn without_memory_datagrams_are_dropped_and_counted() {
     let namespace = Namespace::new();
     let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
-    let mut sender = Host::with(&namespace, &Options::on([127, 0, 0, 2].into(), PORT));
+    let mut sender = Host::in_namespace(&namespace, &Options::on([127, 0, 0, 2].into(), PORT));
     let (mut host, mut lost) = (Host::new(sockets, Geometry { owners: 1, small: 8, runs: 2 }), 0);
     // GRO batches that each need more slots than the pool has, and single datagrams.
     for count in [44, 1, 67, 44, 2, 257, 1, 1] {
@@ -94,7 +94,7 @@ fn without_memory_datagrams_are_dropped_and_counted() {
 fn socket_buffer_overflows_are_counted() {
     let namespace = Namespace::new();
     let options = Options { receive_bytes: 128 << 10, ..Options::on(LOOPBACK[0], PORT) };
-    let mut host = Host::with(&namespace, &options);
+    let mut host = Host::in_namespace(&namespace, &options);
     let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();
     let count = 257;
     for round in 1..=3 {

@@ -81,14 +81,14 @@ fn each_flow_reaches_one_worker_and_all_workers_get_flows() {
 fn datagrams_above_the_mtu_fail_and_others_are_sent() {
     for address in LOOPBACK {
         let mut host = Host::with_ethernet_mtu(address);
-        let headers = if address.is_ipv4() { 42 } else { 62 };
-        let max_len = 1500 - headers + 14;
+        let headers_len = if address.is_ipv4() { 42 } else { 62 };
+        let max_len = 1500 - headers_len + 14;
         // A GSO batch of which only the last datagram fits, one that fits, and a single datagram
         // that does not.
         let sizes = [max_len + 1, max_len + 1, max_len, max_len - 1, max_len - 1, max_len + 67];
         let sent: Vec<_> = (0..).zip(sizes).map(|(n, size)| payload(1, n, size)).collect();
         let refused = host.send(host.local, &sent);
-        let bytes = 2 * (max_len + 1) + max_len + 67 + 3 * headers;
+        let bytes = 2 * (max_len + 1) + max_len + 67 + 3 * headers_len;
         assert_eq!(refused, Refused { failed: 3, bytes: bytes as u64, ..Refused::default() });
         assert!(host.payloads() == sent[2..5]);
     }
@@ -125,7 +125,7 @@ fn full_send_buffer_is_counted_as_port_full() {
     let options = Options { send_bytes: 64 << 10, ..Options::on(addresses(1)[0], PORT) };
     // The datagrams stay in the kernel, waiting for ARP resolution of an absent neighbour.
     let to = SocketAddr::new(addresses(2)[0], PORT);
-    let refused = Host::with(&namespace, &options).send(to, &payloads(257, 1400, 1400));
+    let refused = Host::in_namespace(&namespace, &options).send(to, &payloads(257, 1400, 1400));
     assert!(refused.full > 0 && refused.full < 257 && refused.failed == 0, "{refused:?}");
     assert_eq!(refused.bytes, refused.full * 1442);
 }

@@ -19,8 +19,8 @@ fn gso_batches_cross_a_link_without_offloads() {
     ends.iter().zip(indices).for_each(|(end, index)| end.wait_until_running(index));
     let deadline = Instant::now() + TIMEOUT;
     for (near_address, far_address) in addresses(1).into_iter().zip(addresses(2)) {
-        let mut near = Host::with(&ends[0], &Options::on(near_address, PORT));
-        let mut far = Host::with(&ends[1], &Options::on(far_address, PORT));
+        let mut near = Host::in_namespace(&ends[0], &Options::on(near_address, PORT));
+        let mut far = Host::in_namespace(&ends[1], &Options::on(far_address, PORT));
         // Repeats until GRO has coalesced some, which happens when the receiver is behind.
         for round in 0.. {
             let sent: Vec<_> = (0..67).map(|n| payload(1, n + round, 1400)).collect();

@@ -22,7 +22,7 @@ pub(crate) fn restarts(guest: &Guest) {
     let heddle = Heddle::start(guest, &configuration);
     lan.check_published(&heddle);
     session.check("the start");
-    let mode = heddle.mode().unwrap();
+    let mode = heddle.io_mode().unwrap();
 
     heddle.kill("KILL");
     session.check("SIGKILL");
@@ -56,7 +56,7 @@ pub(super) fn run_published(lan: &Lan) {
 
 pub(super) fn run_parent(lan: &Lan) {
     let keys = format!(r#"driver = "bridge", parent = "{}""#, lan.device);
-    let heddle = Heddle::start(lan.guest, &lan.parent(&keys));
+    let heddle = Heddle::start(lan.guest, &lan.parent_toml(&keys));
     lan.check_parent();
     lan.check_mode(&heddle);
     heddle.stop();

@@ -12,7 +12,7 @@ cases! { |guest|
     esp_ipv6: run(guest, Esp { family: Family::V6, ..NATIVE_ESP }),
     /// The test case with heddle's default settings for a manually keyed SA.
     esp_in_udp: run(guest, ESP_IN_UDP),
-    esp_udp_sockets: run(guest, Esp { udp_encap: true, io: Some("udp"), ..NATIVE_ESP }),
+    esp_udp_sockets: run(guest, Esp { udp_encap: true, io_mode: Some("udp"), ..NATIVE_ESP }),
 }
 
 #[derive(Clone, Copy)]
@@ -22,7 +22,7 @@ struct Esp {
     esn: bool,
     udp_encap: bool,
     family: Family,
-    io: Option<&'static str>,
+    io_mode: Option<&'static str>,
 }
 
 #[derive(Clone, Copy)]
@@ -43,7 +43,7 @@ struct Sa {
 
 fn run(guest: &Guest, esp: Esp) {
     let lan = Lan::with_peer_in_guest(guest);
-    let lan = Lan { family: esp.family, io: esp.io, encrypted: true, ..lan }.up();
+    let lan = Lan { family: esp.family, io: esp.io_mode, encrypted: true, ..lan }.up();
     let configuration = lan.overlay() + &add_sas(&lan, esp);
     let heddle = Heddle::start(guest, &configuration);
     lan.check_overlay();
@@ -67,8 +67,8 @@ fn add_sas(lan: &Lan, esp: Esp) -> String {
     for sa in [sa("out", 1, host, peer), sa("in", 2, peer, host)] {
         let key = esp.key(&sa);
         lan.guest.host().run(&format!("umask 077; echo {key} >/tmp/{}.sa", sa.direction));
-        lan.peer.run(&esp.xfrm(&sa, lan.vxlan_port));
-        configuration += &esp.table(&sa);
+        lan.peer.run(&esp.xfrm_commands(&sa, lan.vxlan_port));
+        configuration += &esp.sa_toml(&sa);
     }
     if esp.udp_encap {
         // The kernel decapsulates only for a socket with UDP_ENCAP (100) set to UDP_ENCAP_ESPINUDP (2).
@@ -83,7 +83,7 @@ impl Esp {
         (0..self.cipher.key_bytes + 4).map(|n| format!("{:02x}", 64 * sa.spi + n)).collect()
     }
 
-    fn table(&self, sa: &Sa) -> String {
+    fn sa_toml(&self, sa: &Sa) -> String {
         let (Self { mode, esn, udp_encap, .. }, Sa { direction, spi, .. }) = (self, sa);
         format!(
             r#"
@@ -102,17 +102,17 @@ impl Esp {
     }
 
     /// The `ip xfrm` commands for the peer's state and policy. The inbound policy drops VXLAN that is not encrypted.
-    fn xfrm(&self, sa: &Sa, vxlan_port: u16) -> String {
-        let ends = format!("src {} dst {}", sa.source, sa.destination);
-        let template = format!("{ends} proto esp reqid 1 mode {}", self.mode);
+    fn xfrm_commands(&self, sa: &Sa, vxlan_port: u16) -> String {
+        let src_and_dst = format!("src {} dst {}", sa.source, sa.destination);
+        let template = format!("{src_and_dst} proto esp reqid 1 mode {}", self.mode);
         // The low 32 bits of the peer's sequence number wrap after 1,280 packets. A start within
         // heddle's window of 1,024 below 2^32 would look like a replay (RFC 4303, A2.2).
         let esn = if self.esn { "flag esn replay-window 1024 replay-oseq 0xfffffb00" } else { "" };
         let encap = if self.udp_encap { "encap espinudp 4500 4500 0.0.0.0" } else { "" };
         format!(
-            "ip xfrm state add {ends} proto esp spi 0x100{} reqid 1 mode {} \
-                 aead '{}' 0x{} 128 {esn} {encap} sel {ends}
-             ip xfrm policy add {ends} proto 17 dport {vxlan_port} dir {} tmpl {template}",
+            "ip xfrm state add {src_and_dst} proto esp spi 0x100{} reqid 1 mode {} \
+                 aead '{}' 0x{} 128 {esn} {encap} sel {src_and_dst}
+             ip xfrm policy add {src_and_dst} proto 17 dport {vxlan_port} dir {} tmpl {template}",
             sa.spi,
             self.mode,
             self.cipher.kernel,
@@ -135,7 +135,7 @@ const NATIVE_ESP: Esp = Esp {
     esn: false,
     udp_encap: false,
     family: Family::V4,
-    io: Some("af_xdp"),
+    io_mode: Some("af_xdp"),
 };
 
-const ESP_IN_UDP: Esp = Esp { udp_encap: true, esn: true, io: None, ..NATIVE_ESP };
+const ESP_IN_UDP: Esp = Esp { udp_encap: true, esn: true, io_mode: None, ..NATIVE_ESP };

@@ -21,8 +21,8 @@ pub(crate) fn pinned_in_cpuset(guest: &Guest) {
         "cd /sys/fs/cgroup; echo +cpuset >cgroup.subtree_control
          mkdir heddle; echo 1,2,5,7 >heddle/cpuset.cpus",
     );
-    let enter = r#"dash -ec 'echo $$ >/sys/fs/cgroup/heddle/cgroup.procs; exec "$@"' -"#;
-    run_pinned(guest, enter, &[5, 7]);
+    let cgroup_wrapper = r#"dash -ec 'echo $$ >/sys/fs/cgroup/heddle/cgroup.procs; exec "$@"' -"#;
+    run_pinned(guest, cgroup_wrapper, &[5, 7]);
     guest.host().wait_for("rmdir /sys/fs/cgroup/heddle");
 }
 

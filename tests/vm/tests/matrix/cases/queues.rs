@@ -16,7 +16,7 @@ pub(crate) fn queue_count_changes(guest: &Guest) {
     let heddle = Heddle::start(guest, &(lan.overlay() + &lan.service()));
     lan.check_published(&heddle);
     for count in [4, 1] {
-        let result = guest.host().attempt(&format!("ethtool -L eth0 combined {count}"));
+        let result = guest.host().try_run(&format!("ethtool -L eth0 combined {count}"));
         assert!(result.is_ok() || count == 1 || guest.machine.nic != Nic::Igb, "{result:?}");
         check_all_queues(&lan, &heddle);
     }

@@ -40,7 +40,7 @@ pub(crate) fn after_setup(guest: &Guest) {
     lan.check_published(&heddle);
     guest.host().run(CLOSE_PUBLISHED_PORT);
     let connect = format!("socat -u /dev/null TCP:{}:8080,connect-timeout=2", lan.host_address());
-    let result = lan.peer.attempt(&connect);
+    let result = lan.peer.try_run(&connect);
     guest.host().run("nft delete table inet own");
     assert!(result.as_ref().is_err_and(|error| error.contains("timed out")), "{result:?}");
     lan.peer.run(&connect);

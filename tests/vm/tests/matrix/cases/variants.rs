@@ -57,5 +57,5 @@ pub(super) fn tagged_parent(lan: &Lan) -> String {
         lan.peer_address(),
         lan.container_address(),
     ));
-    lan.parent(r#"driver = "vlan", parent = "eth0", vlan = 100"#)
+    lan.parent_toml(r#"driver = "vlan", parent = "eth0", vlan = 100"#)
 }

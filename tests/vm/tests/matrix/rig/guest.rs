@@ -18,7 +18,7 @@ use super::{Machine, Nic, heddle};
 
 pub(super) const AGENT: &str = env!("CARGO_BIN_EXE_vm-agent");
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-const LOGS: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/vm");
+const LOG_DIRECTORY: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/vm");
 const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// `tsc=reliable` and `no_timer_check` keep a busy machine from failing the kernel's clock checks.
@@ -40,9 +40,9 @@ impl Guest {
     /// Boots a guest, with retries because a boot on an overloaded machine can hang. heddle does
     /// not run yet at that point, so a retry hides none of its defects.
     pub(super) fn boot(machine: Machine) -> Self {
-        fs::create_dir_all(LOGS).unwrap();
-        let directory = tempfile::tempdir_in(LOGS).unwrap();
-        pack(machine, directory.path());
+        fs::create_dir_all(LOG_DIRECTORY).unwrap();
+        let directory = tempfile::tempdir_in(LOG_DIRECTORY).unwrap();
+        pack_image(machine, directory.path());
         for _ in 0..3 {
             let guest = Self::spawn(machine, directory.path());
             match guest.receive(BOOT_TIMEOUT) {
@@ -70,12 +70,12 @@ impl Guest {
     }
 
     /// Starts the transcript of a test, and resets the NICs by reloading their drivers.
-    pub(super) fn begin(&mut self, test: &str) {
-        let path = Path::new(LOGS).join(test.replace("::", "-") + ".log");
+    pub(super) fn begin_test(&mut self, test: &str) {
+        let path = Path::new(LOG_DIRECTORY).join(test.replace("::", "-") + ".log");
         println!("transcript: {}", path.display());
         self.transcript = Some((File::create(path).unwrap(), Instant::now()));
         self.wire.enter();
-        self.wire().run(wire::RESET);
+        self.wire().run(wire::RESET_SCRIPT);
         let driver = self.machine.nic.driver();
         self.host().run(&format!(
             "uname -r; dmesg -c >/dev/null; modprobe --all {driver} virtio_net; ip netns add container"
@@ -89,7 +89,7 @@ impl Guest {
     }
 
     /// Removes what a test has set up, and checks that the kernel has logged no bug.
-    pub(super) fn end(&self) {
+    pub(super) fn end_test(&self) {
         let driver = self.machine.nic.driver();
         let log = self.host().run(&format!(
             "for name in $(ls /run/netns); do ip netns pids $name | xargs -r kill; ip netns delete $name; done
@@ -103,15 +103,15 @@ impl Guest {
 
     /// Prints what helps to find the cause of a failure.
     pub(super) fn print_state(&self) {
-        let links = "ip -s link show up; ip -br address; ip neighbour; grep -E '^(Tcp|Udp):' /proc/net/snmp";
+        let links_script = "ip -s link show up; ip -br address; ip neighbour; grep -E '^(Tcp|Udp):' /proc/net/snmp";
         for (shell, script) in [
             (self.host(), heddle::PRINT_STATE_SCRIPT),
             (self.host(), "dmesg | tail -n 60"),
-            (self.host(), links),
-            (self.namespace("container"), links),
-            (self.wire(), links),
+            (self.host(), links_script),
+            (self.namespace("container"), links_script),
+            (self.wire(), links_script),
         ] {
-            let (Ok(output) | Err(output)) = shell.attempt(&format!("set +e; {script}; true"));
+            let (Ok(output) | Err(output)) = shell.try_run(&format!("set +e; {script}; true"));
             println!("--- {shell}\n{output}");
         }
     }
@@ -143,7 +143,7 @@ impl Guest {
         serde_json::from_str(&reply).unwrap()
     }
 
-    pub(super) fn record(&self, text: &str) {
+    pub(super) fn log_transcript(&self, text: &str) {
         if let Some((file, start)) = &self.transcript {
             writeln!(&*file, "[{:6.1}] {text}", start.elapsed().as_secs_f32()).unwrap();
         }
@@ -170,7 +170,7 @@ impl Drop for Guest {
     }
 }
 
-fn pack(machine: Machine, directory: &Path) {
+fn pack_image(machine: Machine, directory: &Path) {
     let default = || Path::new(WORKSPACE).join("target/release/heddle");
     let heddle = std::env::var_os("HEDDLE").map_or_else(default, PathBuf::from);
     let status = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/pack"))

@@ -81,7 +81,7 @@ impl<'a> Heddle<'a> {
     }
 
     /// The I/O mode of the underlay or the parent in `heddle show ports`. All ports must be serving.
-    pub(crate) fn mode(&self) -> Result<String, String> {
+    pub(crate) fn io_mode(&self) -> Result<String, String> {
         let ports: Vec<Port> = self.show("ports");
         if ports.iter().any(|port| port.state != "serving") {
             return Err(format!("a port is not serving: {ports:?}"));
@@ -100,10 +100,10 @@ impl<'a> Heddle<'a> {
     pub(crate) fn wait_for_offload(&self, limit: u64, traffic: impl Fn()) {
         let packets = || self.workers().iter().map(|worker| worker.packets).sum::<u64>();
         eventually(|| {
-            let before = packets();
+            let old_packets = packets();
             traffic();
-            let misses = packets() - before;
-            if misses < limit { Ok(()) } else { Err(format!("{misses} misses")) }
+            let offload_misses = packets() - old_packets;
+            if offload_misses < limit { Ok(()) } else { Err(format!("{offload_misses} misses")) }
         });
     }
 

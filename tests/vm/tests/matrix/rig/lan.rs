@@ -77,8 +77,8 @@ impl<'a> Lan<'a> {
     #[track_caller]
     pub(crate) fn up(self) -> Self {
         let (host, peer) = (self.host_address(), self.peer_address());
-        self.guest.host().run(&self.configure(self.device, self.mtu, host));
-        self.peer.run(&self.configure(self.peer_device, self.mtu, peer));
+        self.guest.host().run(&self.link_script(self.device, self.mtu, host));
+        self.peer.run(&self.link_script(self.peer_device, self.mtu, peer));
         // With `txrehash`, a retransmission gets another outer source port, and so a flow would
         // move away from a queue that is not served.
         self.peer.run(&format!(
@@ -86,23 +86,23 @@ impl<'a> Lan<'a> {
              ip link add overlay address {PEER_MAC} type vxlan id 5000 local {peer} remote {host} dstport {}
              {}",
             self.vxlan_port,
-            self.configure("overlay", self.overlay_mtu(), self.on_overlay(PEER_LAST_OCTET))
+            self.link_script("overlay", self.overlay_mtu(), self.overlay_address(PEER_LAST_OCTET))
         ));
         self.peer.wait_for_ping(host, self.mtu);
         self
     }
 
     pub(crate) fn host_address(&self) -> IpAddr {
-        self.on_lan(HOST_LAST_OCTET)
+        self.lan_address(HOST_LAST_OCTET)
     }
 
     pub(crate) fn peer_address(&self) -> IpAddr {
-        self.on_lan(PEER_LAST_OCTET)
+        self.lan_address(PEER_LAST_OCTET)
     }
 
     /// The container's address in a network with a parent.
     pub(crate) fn container_address(&self) -> IpAddr {
-        self.on_lan(CONTAINER_LAST_OCTET)
+        self.lan_address(CONTAINER_LAST_OCTET)
     }
 
     /// The configuration of an overlay with the container and the peer.
@@ -117,10 +117,10 @@ impl<'a> Lan<'a> {
             self.direct_return,
             self.io_key(),
             self.peer_address(),
-            self.with_prefix(self.on_overlay(0)),
+            self.with_prefix(self.overlay_address(0)),
             if self.encrypted { ", encrypted = true" } else { "" },
-            self.on_overlay(PEER_LAST_OCTET),
-            port(self.on_overlay(CONTAINER_LAST_OCTET)),
+            self.overlay_address(PEER_LAST_OCTET),
+            port_toml(self.overlay_address(CONTAINER_LAST_OCTET)),
         )
     }
 
@@ -135,20 +135,20 @@ impl<'a> Lan<'a> {
             ports = [{{ target = {}, published = {PUBLISHED_PORT} }}]
             backends = [{{ endpoint = "container" }}]
             "#,
-            self.on_overlay(VIP_LAST_OCTET),
+            self.overlay_address(VIP_LAST_OCTET),
             echo::PORT,
         )
     }
 
     /// The configuration of a network that puts the container on the LAN. `keys` name its driver
     /// and its parent.
-    pub(crate) fn parent(&self, keys: &str) -> String {
+    pub(crate) fn parent_toml(&self, keys: &str) -> String {
         let mtu = if self.mtu == 1500 { String::new() } else { format!(", mtu = {}", self.mtu) };
         format!(
             "network = [{{ name = \"net\", {keys}, subnets = [\"{}\"]{}{mtu} }}]\n{}",
-            self.with_prefix(self.on_lan(0)),
+            self.with_prefix(self.lan_address(0)),
             self.io_key(),
-            port(self.container_address()),
+            port_toml(self.container_address()),
         )
     }
 
@@ -164,8 +164,8 @@ impl<'a> Lan<'a> {
     #[track_caller]
     pub(crate) fn check_overlay(&self) {
         let (container, peer) =
-            (self.on_overlay(CONTAINER_LAST_OCTET), self.on_overlay(PEER_LAST_OCTET));
-        self.check_between(container, peer, self.overlay_mtu());
+            (self.overlay_address(CONTAINER_LAST_OCTET), self.overlay_address(PEER_LAST_OCTET));
+        self.check_traffic(container, peer, self.overlay_mtu());
     }
 
     /// Checks the overlay, and that workers see few of its packets besides `handshakes` handshake packets.
@@ -177,7 +177,7 @@ impl<'a> Lan<'a> {
     /// Checks the container, and that the host still gets its own traffic.
     #[track_caller]
     pub(crate) fn check_parent(&self) {
-        self.check_between(self.container_address(), self.peer_address(), self.mtu);
+        self.check_traffic(self.container_address(), self.peer_address(), self.mtu);
         self.peer.check_tcp(self.host_address(), echo::PORT);
     }
 
@@ -185,7 +185,7 @@ impl<'a> Lan<'a> {
     #[track_caller]
     pub(crate) fn check_published(&self, heddle: &Heddle) {
         let is_available = |mode: &str| !mode.contains("published ports unavailable");
-        eventually(|| require(heddle.mode()?, is_available));
+        eventually(|| require_mode(heddle.io_mode()?, is_available));
         self.peer.wait_for_ping(self.host_address(), self.mtu);
         self.peer.check_tcp(self.host_address(), PUBLISHED_PORT);
     }
@@ -213,14 +213,14 @@ impl<'a> Lan<'a> {
     /// Waits until the I/O mode in `heddle show ports` satisfies `is_expected`, and prints the mode next to the test's result.
     #[track_caller]
     pub(crate) fn expect_mode(&self, heddle: &Heddle, is_expected: impl Fn(&str) -> bool) {
-        let mode = eventually(|| require(heddle.mode()?, &is_expected));
+        let mode = eventually(|| require_mode(heddle.io_mode()?, &is_expected));
         // Unlike `print!`, this is not captured by the test harness.
         io::stdout().write_all(format!("[{mode}] ").as_bytes()).unwrap();
     }
 
     /// Checks packets of the full MTU, and TCP connections opened by either side.
     #[track_caller]
-    fn check_between(&self, container_address: IpAddr, peer_address: IpAddr, mtu: usize) {
+    fn check_traffic(&self, container_address: IpAddr, peer_address: IpAddr, mtu: usize) {
         let container = self.guest.namespace("container");
         container.wait_for_ping(peer_address, mtu);
         container.check_tcp(peer_address, echo::PORT);
@@ -229,12 +229,12 @@ impl<'a> Lan<'a> {
 
     /// The MTU less the outer IP, UDP, VXLAN and inner Ethernet headers, and ESP in tunnel mode.
     fn overlay_mtu(&self) -> usize {
-        let ip = if self.family == Family::V4 { 20 } else { 40 };
-        let esp = if self.encrypted { ip + 48 } else { 0 };
-        self.mtu - ip - 30 - esp
+        let ip_header_len = if self.family == Family::V4 { 20 } else { 40 };
+        let esp_overhead = if self.encrypted { ip_header_len + 48 } else { 0 };
+        self.mtu - ip_header_len - 30 - esp_overhead
     }
 
-    fn configure(&self, device: &str, mtu: usize, address: IpAddr) -> String {
+    fn link_script(&self, device: &str, mtu: usize, address: IpAddr) -> String {
         let (address, flags) =
             (self.with_prefix(address), if address.is_ipv6() { "nodad" } else { "" });
         format!("ip link set {device} mtu {mtu} up; ip address add {address} dev {device} {flags}")
@@ -244,14 +244,14 @@ impl<'a> Lan<'a> {
         self.io.map(|io| format!(r#", io = "{io}""#)).unwrap_or_default()
     }
 
-    fn on_lan(&self, n: u8) -> IpAddr {
+    fn lan_address(&self, n: u8) -> IpAddr {
         match self.family {
             Family::V4 => [192, 0, 2, n].into(),
             Family::V6 => [0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(n)].into(),
         }
     }
 
-    fn on_overlay(&self, n: u8) -> IpAddr {
+    fn overlay_address(&self, n: u8) -> IpAddr {
         match self.family {
             Family::V4 => [10, 0, 20, n].into(),
             Family::V6 => [0xfd00, 0x20, 0, 0, 0, 0, 0, u16::from(n)].into(),
@@ -268,11 +268,11 @@ fn is_zero_copy(mode: &str) -> bool {
     mode.starts_with("af_xdp") && mode.split(" (").next().unwrap().contains("zero-copy")
 }
 
-fn require(mode: String, is_expected: impl Fn(&str) -> bool) -> Result<String, String> {
+fn require_mode(mode: String, is_expected: impl Fn(&str) -> bool) -> Result<String, String> {
     if is_expected(&mode) { Ok(mode) } else { Err(format!("`show ports` says: {mode}")) }
 }
 
-fn port(address: IpAddr) -> String {
+fn port_toml(address: IpAddr) -> String {
     format!(
         r#"port = [{{ network = "net", name = "container", kind = "tap", netns = "container", address = "{address}" }}]"#
     )

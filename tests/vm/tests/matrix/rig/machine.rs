@@ -50,7 +50,7 @@ impl Machine {
     pub(super) fn arguments(self) -> String {
         let mut arguments = format!("-machine q35 -cpu max -m 2G {}", self.cpus.arguments());
         for (n, nic) in [self.nic, self.nic, Nic::Virtio].into_iter().enumerate() {
-            let (device, queues) = nic.device();
+            let (device, queues) = nic.qemu_device();
             // Offloads are on only for virtio-net, because a physical link carries only complete frames. Given an incomplete inner
             // checksum, QEMU's hardware NIC models would complete the outer one instead.
             let offloads = if nic.driver() == "virtio_net" { "on" } else { "off" };
@@ -87,7 +87,7 @@ impl Nic {
     }
 
     /// QEMU's device, and the number of queues of its TAP.
-    fn device(self) -> (String, u8) {
+    fn qemu_device(self) -> (String, u8) {
         let (options, queues) = match self {
             Self::Igb | Self::E1000e | Self::Vmxnet3 => return (self.driver().to_owned(), 1),
             Self::Virtio => ("", 2),

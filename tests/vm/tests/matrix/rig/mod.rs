@@ -32,16 +32,16 @@ pub(crate) use shell::HANDSHAKES;
 
 /// Runs `case` in a guest of type `machine`. The previous test's guest is reused if it has the same type and that test passed.
 pub(crate) fn run(name: &str, machine: Machine, case: fn(&Guest)) {
-    static PREVIOUS: Mutex<Option<Guest>> = Mutex::new(None);
-    let mut previous = PREVIOUS.lock().unwrap_or_else(PoisonError::into_inner);
-    let reusable = previous.take().filter(|guest| guest.machine == machine);
-    let mut guest = reusable.unwrap_or_else(|| Guest::boot(machine));
-    guest.begin(name);
+    static LAST_GUEST: Mutex<Option<Guest>> = Mutex::new(None);
+    let mut previous = LAST_GUEST.lock().unwrap_or_else(PoisonError::into_inner);
+    let reusable_guest = previous.take().filter(|guest| guest.machine == machine);
+    let mut guest = reusable_guest.unwrap_or_else(|| Guest::boot(machine));
+    guest.begin_test(name);
     if let Err(failure) = panic::catch_unwind(AssertUnwindSafe(|| case(&guest))) {
         guest.print_state();
         panic::resume_unwind(failure);
     }
-    guest.end();
+    guest.end_test();
     *previous = Some(guest);
 }
 

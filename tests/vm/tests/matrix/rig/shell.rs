@@ -26,7 +26,7 @@ impl Shell<'_> {
     /// Returns the output of a script, and panics if any of its commands fails.
     #[track_caller]
     pub(crate) fn run(self, script: &str) -> String {
-        match self.attempt(script) {
+        match self.try_run(script) {
             Ok(output) => output,
             Err(error) => panic!("{error}"),
         }
@@ -35,12 +35,12 @@ impl Shell<'_> {
     /// Repeats a script until it succeeds.
     #[track_caller]
     pub(crate) fn wait_for(self, script: &str) -> String {
-        eventually(|| self.attempt(script))
+        eventually(|| self.try_run(script))
     }
 
-    pub(crate) fn attempt(self, script: &str) -> Result<String, String> {
+    pub(crate) fn try_run(self, script: &str) -> Result<String, String> {
         let (Self::Host(guest) | Self::Namespace(guest, _) | Self::Wire(guest)) = self;
-        guest.record(&format!("{self}$ {script}"));
+        guest.log_transcript(&format!("{self}$ {script}"));
         let outcome = match self {
             Self::Host(_) => guest.execute(script),
             Self::Namespace(_, name) => {
@@ -50,7 +50,7 @@ impl Shell<'_> {
             Self::Wire(_) => script::run(script).unwrap(),
         };
         let (success, output) = (outcome.success, outcome.output);
-        guest.record(&format!("{} {output}", if success { "ok" } else { "FAILED" }));
+        guest.log_transcript(&format!("{} {output}", if success { "ok" } else { "FAILED" }));
         if success { Ok(output) } else { Err(format!("{self}$ {script}\n{output}")) }
     }
 

@@ -35,7 +35,7 @@ impl Wire {
 
 /// Replaces the bridge and its addresses. `tap0` and `tap1` are isolated from each other, like the
 /// ports of a link aggregation group.
-pub(super) const RESET: &str = "
+pub(super) const RESET_SCRIPT: &str = "
     ip link set lo up
     ip link delete overlay 2>/dev/null || true
     ip link delete wire 2>/dev/null || true

@@ -10,7 +10,7 @@ use rustix::net::{AddressFamily, SocketType, bind, socket};
 use rustls::ClientConnection;
 
 use super::*;
-use crate::node::rate_limit::{BURST, EMISSION_INTERVAL};
+use crate::node::rate_limit::{EMISSION_INTERVAL, MAX_BURST};
 use crate::node::rpc_server::MAX_UNAUTHENTICATED;
 use crate::pki::verifiers::AcceptAnyClient;
 use crate::rpc::PROTOCOL;
@@ -43,7 +43,7 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     let count = |tries: &mut dyn Iterator<Item = u32>| {
         u32::try_from(tries.filter(|_| is_answered()).count()).unwrap()
     };
-    let initially_answered = count(&mut (0..2_000));
+    let burst_count = count(&mut (0..2_000));
     let answered_under_flood = std::thread::scope(|scope| {
         let flood = scope
             .spawn(|| count(&mut (0..10_000).take_while(|_| !has_joined.load(Ordering::Relaxed))));
@@ -51,9 +51,9 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
         has_joined.store(true, Ordering::Relaxed);
         flood.join().unwrap()
     });
-    let (answered, elapsed) = (initially_answered + answered_under_flood, started.elapsed());
+    let (answered, elapsed) = (burst_count + answered_under_flood, started.elapsed());
     assert!(
-        answered >= BURST && (answered - BURST) * EMISSION_INTERVAL <= elapsed,
+        answered >= MAX_BURST && (answered - MAX_BURST) * EMISSION_INTERVAL <= elapsed,
         "{answered} in {elapsed:?}"
     );
 }
@@ -63,7 +63,7 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     let [mut first, second] = [1, 2].map(Host::start);
     first.init(16);
     let to = first.node_info(16).address;
-    let datagrams = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let udp_socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     // Half of the clients send garbage, and the others start a maximum-size handshake record and stall.
     let start_client = |number: usize| {
         let mut stream = connect(u8::try_from(number % 200).unwrap(), to);
@@ -71,7 +71,7 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
         stream.write_all(payload).unwrap();
         stream.set_nonblocking(true).unwrap();
         for length in 0..67 {
-            datagrams.send_to(&[0x43; 1_500][..length * 22], to).unwrap();
+            udp_socket.send_to(&[0x43; 1_500][..length * 22], to).unwrap();
         }
         stream
     };

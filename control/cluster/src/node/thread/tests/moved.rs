@@ -18,7 +18,7 @@ fn localhost(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-fn on_localhost(host: &Host, port: u16) -> NodeInfo {
+fn localhost_info(host: &Host, port: u16) -> NodeInfo {
     NodeInfo { listen: localhost(port), address: localhost(port), ..host.node_info(9) }
 }
 
@@ -30,7 +30,7 @@ fn has_address(host: u64, address: SocketAddr) -> impl Fn(&View) -> bool {
 fn host_joins_by_a_managers_dns_name() {
     let [first, mut second] = [1, 2].map(Host::start);
     let [port] = free_ports();
-    first.execute(AdminCommand::Found(on_localhost(&first, port))).unwrap();
+    first.execute(AdminCommand::Found(localhost_info(&first, port))).unwrap();
     let token = first.token(Role::Worker);
     let join =
         |seeds| second.execute(AdminCommand::Join(second.node_info(9), token.clone(), seeds));
@@ -47,9 +47,9 @@ fn a_host_whose_address_has_changed_stays_a_cluster_member() {
     first.publish(&[5000], Vec::new());
     second.publish(&[5000], records(5000, 1));
     first.wait_for_records(2, &records(5000, 1));
-    let moved = NodeInfo { name: "renamed".to_owned(), ..second.node_info(11) };
-    let (underlay, address) = (moved.underlay.clone(), moved.address);
-    second.thread.introduce(moved, Vec::new());
+    let moved_info = NodeInfo { name: "renamed".to_owned(), ..second.node_info(11) };
+    let (underlay, address) = (moved_info.underlay.clone(), moved_info.address);
+    second.thread.introduce(moved_info, Vec::new());
     for host in [&mut first, &mut second] {
         host.wait_for_view("where it is now", has_address(2, address));
         let member = &host.view.members[&HostId(2)];
@@ -84,7 +84,7 @@ fn managers_that_have_all_changed_their_addresses_are_found_by_dns_name() {
     let moved_at = Instant::now();
     let mut managers = [first, second, third].map(Host::restart);
     for (host, port) in managers.iter().zip(free_ports) {
-        host.thread.introduce(on_localhost(host, port), seeds.clone());
+        host.thread.introduce(localhost_info(host, port), seeds.clone());
     }
     for host in &mut managers {
         for (number, port) in (1..).zip(free_ports) {

@@ -41,7 +41,7 @@ fn a_manager_resumes_its_committed_state_but_not_its_leadership() {
         assert_eq!(machine.view().networks.len(), 1);
 
         let leader_vote = log.read_vote().await.unwrap().unwrap();
-        log.forget_leadership(HostId(1)).unwrap();
+        log.reset_leader_vote(HostId(1)).unwrap();
         let vote = log.read_vote().await.unwrap().unwrap();
         assert!(leader_vote.is_committed() && !vote.is_committed());
         assert_eq!(vote.leader_id, leader_vote.leader_id);
