@@ -49,7 +49,7 @@ impl Phase {
 pub enum Event {
     /// A SYN from the client.
     Asked,
-    /// A client's packet without SYN, FIN or RST.
+    /// A client's packet without SYN, FIN or RST, or its SYN-ACK, which opens no connection.
     Spoken,
     /// A SYN-ACK from the backend, possibly a retransmission.
     Accepted,
@@ -74,7 +74,7 @@ impl Event {
             (rst, false) if rst & tcp::RST != 0 => Self::BackendReset,
             (fin, true) if fin & tcp::FIN != 0 => Self::ClientDone,
             (fin, false) if fin & tcp::FIN != 0 => Self::BackendDone,
-            (syn, true) if syn & tcp::SYN != 0 => Self::Asked,
+            (syn, true) if syn & tcp::SYN != 0 && flags & tcp::ACK == 0 => Self::Asked,
             (syn, false) if syn & tcp::SYN != 0 => Self::Accepted,
             (_, true) => Self::Spoken,
             (_, false) => Self::Answered,

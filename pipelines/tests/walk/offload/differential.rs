@@ -20,6 +20,7 @@ enum Step {
 pub(crate) enum Change {
     Reset,
     Services { backend: u8 },
+    Replicas { weights: [u16; 2] },
     Deny { port: u8, protocol: u8 },
     OnlyOutbound { port: u8 },
     Mark { port: u8, dscp: u8 },
@@ -80,12 +81,8 @@ impl Change {
     pub(crate) fn apply(self, tables: &mut Tables, baseline: &Tables) {
         match self {
             Self::Reset => *tables = baseline.clone(),
-            Self::Services { backend } => {
-                let listeners = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
-                let services =
-                    listeners.map(|(vip, protocol)| service(vip, protocol, &[(backend, 1)]));
-                set_services(tables, services);
-            }
+            Self::Services { backend } => set_backends(tables, &[(backend, 1)]),
+            Self::Replicas { weights } => set_backends(tables, &[(1, weights[0]), (2, weights[1])]),
             Self::Deny { port, protocol } => {
                 let (protocol, ports) = (Some(protocol), Some(80..=8080));
                 set_acl(tables, port, &[Rule { allows: false, protocol, ports, ..ANY }, ANY]);
@@ -106,6 +103,11 @@ impl Change {
     }
 }
 
+fn set_backends(tables: &mut Tables, backends: &[(u8, u16)]) {
+    let listeners = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
+    set_services(tables, listeners.map(|(vip, protocol)| service(vip, protocol, backends)));
+}
+
 pub(crate) fn changes() -> impl Strategy<Value = Change> {
     let (port, protocol) = (|| 0..3_u8, prop::sample::select(&[TCP, UDP][..]));
     prop_oneof![
@@ -120,10 +122,15 @@ pub(crate) fn changes() -> impl Strategy<Value = Change> {
     ]
 }
 
+/// Services with two backends, either of which may be draining.
+pub(super) fn replicas() -> impl Strategy<Value = Change> {
+    [0..3_u16, 0..3].prop_map(|weights| Change::Replicas { weights })
+}
+
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         60 => (frames(), 1..4_usize).prop_map(|((port, frame), times)| Step::Send(port, frame, times)),
-        1 => changes().prop_map(Step::Change),
+        1 => prop_oneof![4 => changes(), 1 => replicas()].prop_map(Step::Change),
         1 => (0..1500_u64).prop_map(Step::Wait),
     ]
 }
