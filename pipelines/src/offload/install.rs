@@ -295,6 +295,10 @@ impl Installer {
         if is_observed(state, tables, devices, &decision) {
             return None;
         }
+        // The first reply to a new conntrack entry has to reach a worker: recorded events would not show whether it preceded the next request.
+        if self.is_undecided {
+            self.table.of_connection(&decision.result.reversed()).into_iter().for_each(supersede);
+        }
         // A connection sends more packets only after its SYN has arrived, so its flow can start at once without reordering. A port-wildcard
         // flow must wait, since other connections may have packets queued.
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
