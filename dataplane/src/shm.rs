@@ -63,6 +63,11 @@ unsafe impl Send for SharedLines {}
 unsafe impl Sync for SharedLines {}
 
 impl SharedLines {
+    /// The number of lines that precede the first one in a file or a BPF array: one page.
+    pub const HEADER_LINES: usize = 64;
+    /// The position of [`SharedLines::summary`] among those.
+    pub const SUMMARY_LINE: usize = 2;
+
     /// `count` zeroed lines in this process's memory.
     pub fn heap(line_count: usize) -> Self {
         let heap_lines: Box<[Line]> = (0..line_count).map(|_| Line::default()).collect();

@@ -19,10 +19,12 @@ struct xdp_md {
     u32 egress_ifindex;
 };
 
-enum { MAP_HASH = 1, MAP_ARRAY = 2, MAP_PERCPU_ARRAY = 6, MAP_LRU_HASH = 9, MAP_XSKMAP = 17 };
+enum { MAP_HASH = 1, MAP_ARRAY = 2, MAP_PROG_ARRAY = 3, MAP_PERCPU_ARRAY = 6, MAP_LRU_HASH = 9, MAP_XSKMAP = 17 };
 
 /* BPF_F_NO_PREALLOC: entries of a hash map are allocated on insertion. */
 enum { NO_PREALLOC = 1 };
+
+enum { MMAPABLE = 1 << 10 };
 
 /* A map definition in the section "maps", as the loader reads it. */
 struct map {

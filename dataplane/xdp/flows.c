@@ -10,8 +10,9 @@
  * a peer carry their flow's slot number instead. */
 #include "checksum.h"
 #include "vxlan.h"
-
-enum { MMAPABLE = 1 << 10 };
+#ifdef HAS_SERVICE_FLOWS
+#include "services.h"
+#endif
 
 /* The socket filter's look-up result for the packet that this CPU is receiving. */
 struct verdict {
@@ -29,11 +30,15 @@ enum { ADDRESS_BITS = (1 << 20) - 1 };
 SECTION("maps") struct map table = {MAP_ARRAY, 4, sizeof(struct table), 1, MMAPABLE};
 SECTION("maps") struct map verdicts = {MAP_PERCPU_ARRAY, 4, sizeof(struct verdict), 1, 0};
 
-INLINE void *single_entry(void *map)
-{
-    u32 zero = 0;
-    return map_lookup(map, &zero);
-}
+/* Continues with the program's version in `tracking.c`, if that is loaded. It starts again from the beginning. */
+#ifdef HAS_SERVICE_FLOWS
+#define PREFER_TRACKING(skb, programs, index) (void)0
+#else
+#define PREFER_TRACKING tail_call
+#define find_service_flow(table, packet, backlog, unmarked, now) ((void)(backlog), MISS)
+SECTION("maps") struct map filters = {MAP_PROG_ARRAY, 4, 4, 1, 0};
+SECTION("maps") struct map classifiers = {MAP_PROG_ARRAY, 4, 4, 2, 0};
+#endif
 
 /* Tells packets apart whose verdicts can interleave on one CPU: since Linux 6.18, PREEMPT_RT lets one softirq preempt another. */
 INLINE u64 address_bits(const struct skb *skb)
@@ -56,8 +61,8 @@ INLINE int record_syn_ack(struct table *table, const struct flow *reply)
     return !(old & FIN) && __sync_val_compare_and_swap(events, old, NEW_SYN_ACK) == old;
 }
 
-/* Whether the packet may use its matching flow. If so, updates the flow's counters and events. */
-INLINE int admit(struct table *table, struct flow *flow, const struct backlog *backlog, const struct packet *packet, u32 length)
+/* Whether the packet may use its matching flow. If so, updates the flow's events. */
+INLINE int admit(struct table *table, struct flow *flow, const struct backlog *backlog, const struct packet *packet)
 {
     u32 flags = packet->tcp_flags;
     if (!fits(flow, packet))
@@ -70,21 +75,18 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
         return 0;
     }
     if (flow->admission != AT_ONCE) {
-        /* Forwarding now would overtake earlier packets of the flow that are queued for the slow path. */
-        if (flow->admission == AFTER_BACKLOG && (long long)(backlog->missed - backlog->forwarded) > 0)
+        if (flow->admission == AFTER_BACKLOG && is_waiting(backlog))
             return 0;
         flow->admission = AT_ONCE;
     }
-    __sync_fetch_and_add(&flow->packets, 1);
-    __sync_fetch_and_add(&flow->bytes, length);
     u64 events = flags & FIN ? FIN | NEW_FIN : NEW_DATA;
     if (flow->match.ports && (flow->events & events) != events)
         __sync_fetch_and_or(&flow->events, events);
     return 1;
 }
 
-/* Looks up the packet's flow, first with wildcard (zero) ports, and returns its slot or MISS. */
-INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const struct tunnel_key *tunnel, u64 now)
+/* Looks up the packet's flow, first with wildcard (zero) ports, and returns its slot or MISS. Devices of the host have no service flows. */
+INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const struct tunnel_key *tunnel, u64 now, int has_worker)
 {
     struct packet packet = {.key.device = device};
     if (tunnel) {
@@ -96,15 +98,22 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
     int is_from_container = !tunnel && !(device & ON_HOST);
     if (is_from_container && !is_checksum_in_place(skb, &packet))
         return MISS;
-    u64 pair = hash_pair(table, &packet.key), exact = mix(hash_unmarked(table, &packet.key, pair), packet.ports);
+    u64 pair = hash_pair(table, &packet.key), unmarked = hash_unmarked(table, &packet.key, pair), exact = mix(unmarked, packet.ports);
     struct backlog *of_pair = backlog(table, device, pair), *of_exact = backlog(table, device, exact), *own = of_pair;
     u32 slot = find(table, &packet.key, pair);
     if (slot == MISS) {
         packet.key.ports = packet.ports, own = of_exact;
         slot = find(table, &packet.key, exact);
     }
-    if (slot != MISS && admit(table, flow_at(table, slot), own, &packet, skb->len))
+    if (slot != MISS)
+        slot = admit(table, flow_at(table, slot), own, &packet) ? slot : MISS;
+    else if ((tunnel || is_from_container) && packet.key.protocol == TCP)
+        slot = find_service_flow(table, &packet, has_worker ? of_exact : 0, unmarked, now);
+    if (slot != MISS) {
+        __sync_fetch_and_add(&flow_at(table, slot)->packets, 1);
+        __sync_fetch_and_add(&flow_at(table, slot)->bytes, skb->len);
         return slot;
+    }
     __sync_fetch_and_add(&of_pair->missed, packet.parts);
     __sync_fetch_and_add(&of_exact->missed, packet.parts);
     return MISS;
@@ -154,7 +163,7 @@ INLINE int filter(struct skb *skb, u32 device)
     if (verdict->device & PARENT)
         *bypassed(flows, verdict->device) = verdict->device;
     u64 now = coarse_nanoseconds();
-    u32 slot = device & PARENT && *bypassed(flows, device) == device ? MISS : classify(skb, flows, device, 0, now);
+    u32 slot = device & PARENT && *bypassed(flows, device) == device ? MISS : classify(skb, flows, device, 0, now, 1);
     verdict->device = device, verdict->slot = slot;
     verdict->stamp = ((now - ADDRESS_BITS) & ~(u64)ADDRESS_BITS) | address_bits(skb);
     return slot == MISS ? -1 : 0;
@@ -170,13 +179,18 @@ INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
     u64 now = coarse_nanoseconds();
     int is_current = copy.device == device && (copy.stamp & ADDRESS_BITS) == address_bits(skb) && now - copy.stamp < VERDICT_LIFETIME_NS;
     verdict->device = 0;
-    return is_current ? copy.slot : classify(skb, flows, device, 0, now);
+    if (!is_current && !(device & ON_HOST))
+        PREFER_TRACKING(skb, &classifiers, 0);
+    return is_current ? copy.slot : classify(skb, flows, device, 0, now, 0);
 }
 
 /* The packet socket filter on heddle's end of a container's veth. */
 SECTION("socket") int heddle_filter(struct skb *skb)
 {
-    return skb->pkt_type == PACKET_OUTGOING ? 0 : filter(skb, skb->ifindex & ~(ON_HOST | PARENT));
+    if (skb->pkt_type == PACKET_OUTGOING)
+        return 0;
+    PREFER_TRACKING(skb, &filters, 0);
+    return filter(skb, skb->ifindex & ~(ON_HOST | PARENT));
 }
 
 /* The packet socket filter on the parent device of a macvlan or ipvlan network. */
@@ -225,6 +239,7 @@ SECTION("classifier") int heddle_parent(struct skb *skb)
 /* Ingress of the VXLAN device, whose socket is bound to all of the host's addresses. */
 SECTION("classifier") int heddle_tunnel(struct skb *skb)
 {
+    PREFER_TRACKING(skb, &classifiers, 1);
     struct table *flows = single_entry(&table);
     struct tunnel_key key = {};
     if (!flows || read_tunnel(skb, &flows->underlay, &key))
@@ -232,7 +247,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
     u32 difference = 0;
     for (int word = 0; word < 4; word++)
         difference |= key.local[word] ^ flows->underlay.address[word];
-    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key, coarse_nanoseconds());
+    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key, coarse_nanoseconds(), 1);
     if (slot == MISS)
         return restore_outer(skb, &flows->underlay, &key) ? TC_DROP : redirect(flows->underlay.tap, 0);
     const struct flow *flow = flow_at(flows, slot);
@@ -243,7 +258,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
 SECTION("classifier") int heddle_host(struct skb *skb)
 {
     struct table *flows = single_entry(&table);
-    u32 slot = flows ? classify(skb, flows, (skb->ifindex & ~PARENT) | ON_HOST, 0, coarse_nanoseconds()) : MISS;
+    u32 slot = flows ? classify(skb, flows, (skb->ifindex & ~PARENT) | ON_HOST, 0, coarse_nanoseconds(), 1) : MISS;
     if (slot == MISS)
         return TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);

@@ -32,7 +32,8 @@ union fields {
 
 enum { REWRITES = 1, TRANSLATES = 2, DECREMENTS_TTL = 4 };
 
-enum { AFTER_BACKLOG, AT_ONCE, WITH_SYN_ACK };
+/* When a flow starts to match, or the kind of a service flow. */
+enum { AFTER_BACKLOG, AT_ONCE, WITH_SYN_ACK, STATELESS = 8, LOOKUP, TRACKED };
 
 /* The packets that conntrack has not seen yet: any without FIN, any with it, and the SYN-ACK of the other direction. */
 enum { NEW_DATA = 1 << 8, NEW_FIN = 1 << 9, NEW_SYN_ACK = 1 << 10 };
@@ -48,8 +49,18 @@ struct flow {
     /* For a connection's flow: the NEW_ bits, and FIN once a TCP FIN has passed. */
     u64 events;
     u64 notes[3], user_flags;
-    /* For WITH_SYN_ACK: the flow of the client's packets. */
-    u64 request_slot, request_tag;
+    union {
+        /* For WITH_SYN_ACK: the flow of the client's packets. */
+        struct {
+            u64 request_slot, request_tag;
+        };
+        /* For LOOKUP: the network's number, and the number of a Maglev table or the selector of the only backend. */
+        struct {
+            u64 segment, backends;
+        };
+        /* For TRACKED: the last word of its conntrack entries. */
+        u64 last_word;
+    };
 };
 
 struct backlog {
@@ -73,6 +84,12 @@ struct table {
     struct backlog backlogs[BACKLOG_ROWS * BACKLOG_COLUMNS];
     struct flow flows[SLOTS];
 };
+
+INLINE void *single_entry(void *map)
+{
+    u32 zero = 0;
+    return map_lookup(map, &zero);
+}
 
 INLINE u64 mix(u64 hash, u64 word)
 {
@@ -120,16 +137,21 @@ INLINE struct flow *flow_at(struct table *table, u32 slot)
     return &table->flows[mask_index(SLOTS, slot)];
 }
 
-/* Looks up a flow. The slot index is computed from the loaded tag, so that this data dependency orders the reads of the slot after it. */
-INLINE u32 find(struct table *table, const union fields *key, u64 hash)
+/* The slot of the live flow with a hash. It is computed from the loaded tag, so that this data dependency orders the reads of the slot after it. */
+INLINE u32 find_hash(struct table *table, u64 hash)
 {
     u32 bucket = first_slot(hash);
     u64 wanted = hash << HASH_SHIFT | LIVE, tag = 0;
     for (u32 way = 0; way < WAYS && (tag & ~WAY_MASK) != wanted; way++)
         tag = *(volatile u64 *)&table->tags[bucket + way];
-    if ((tag & ~WAY_MASK) != wanted)
+    return (tag & ~WAY_MASK) == wanted ? bucket + (tag >> STATE_BITS & (WAYS - 1)) : MISS;
+}
+
+INLINE u32 find(struct table *table, const union fields *key, u64 hash)
+{
+    u32 slot = find_hash(table, hash);
+    if (slot == MISS)
         return MISS;
-    u32 slot = bucket + (tag >> STATE_BITS & (WAYS - 1));
     const union fields *match = &flow_at(table, slot)->match;
     u64 difference = 0;
     for (int word = 0; word < WORDS; word++)
@@ -140,4 +162,10 @@ INLINE u32 find(struct table *table, const union fields *key, u64 hash)
 INLINE struct backlog *backlog(struct table *table, u32 device, u64 hash)
 {
     return &table->backlogs[mask_index(BACKLOG_ROWS * BACKLOG_COLUMNS, device * BACKLOG_COLUMNS + (hash >> 56))];
+}
+
+/* Whether forwarding now might overtake earlier packets of a flow that are queued for the slow path. */
+INLINE int is_waiting(const struct backlog *backlog)
+{
+    return (long long)(backlog->missed - backlog->forwarded) > 0;
 }

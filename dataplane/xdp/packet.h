@@ -151,7 +151,11 @@ INLINE long rewrite(struct skb *skb, const struct flow *flow)
     if (flow->flags & TRANSLATES) {
         u32 ports = result->ports, checksum = transport + (result->protocol == TCP ? 16 : 6);
         u64 zero = result->protocol == TCP ? 0 : CSUM_ZERO_IS_NONE;
-        failed |= store_bytes(skb, transport, &ports, 4, 0);
+        /* A service flow keeps the client's port, for which it has zero. */
+        if (!(ports & SOURCE_PORT))
+            failed |= store_bytes(skb, transport + 2, (u16 *)&ports + 1, 2, 0);
+        else
+            failed |= store_bytes(skb, transport, &ports, ports & ~SOURCE_PORT ? 4 : 2, 0);
         failed |= l4_csum_replace(skb, checksum, 0, flow->address_sum, zero | CSUM_PSEUDO_HEADER);
         failed |= l4_csum_replace(skb, checksum, 0, flow->port_sum, zero);
     }

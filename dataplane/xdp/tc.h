@@ -25,6 +25,7 @@ enum { ETHERTYPE_V4 = 0x0008, ETHERTYPE_V6 = 0xdd86 };
 
 static long (*const store_bytes)(struct skb *, u32 offset, const void *from, u32 length, u64 flags) = (void *)9;
 static long (*const l4_csum_replace)(struct skb *, u32 offset, u64 from, u64 to, u64 flags) = (void *)11;
+static long (*const tail_call)(struct skb *, const void *programs, u32 index) = (void *)12;
 static long (*const clone_redirect)(struct skb *, u32 ifindex, u64 flags) = (void *)13;
 static long (*const vlan_push)(struct skb *, u16 protocol, u16 control) = (void *)18;
 static long (*const vlan_pop)(struct skb *) = (void *)19;

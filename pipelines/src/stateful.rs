@@ -6,6 +6,7 @@
 //! | fast path | a bridged packet that no stage reads | [`selection`] for a run, then [`reads_packet`] |
 //! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
 //! | offload for any ports | two addresses whose packets no stage reads | [`reads_pair`] |
+//! | service flow | two addresses whose packets only NAT reads | [`prevents_service_flows`] |
 //!
 //! A declaration may include packets that its stage leaves alone, which only costs time. A *bridged* packet is unicast
 //! IP for another MAC address than the gateway's. The receiver's ACL applies after the fast path and the cache.
@@ -33,6 +34,8 @@ struct Stage {
     reads_packet: fn(&WorkerState, &Origin<'_>, &Flow) -> bool,
     /// Whether the stage reads any packet between two addresses, bridged or routed.
     reads_pair: fn(&WorkerState, &Tables, &AddressPair) -> bool,
+    /// Whether it reads more of their bridged packets than the tc programs do for a [service flow](dataplane::flows::ServiceFlow).
+    prevents_service_flows: fn(&WorkerState, &Tables, &AddressPair) -> bool,
     /// Whether the flow cache can revalidate the stage's conntrack lookups, by a [`Witness`](crate::tables::conntrack::Witness).
     is_cacheable: bool,
 }
@@ -54,6 +57,10 @@ const HOST_STAGE: Stage = Stage {
             || is_host(to) && (is_gateway(destination) || tables.peers.find(destination).is_some())
             || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
     },
+    prevents_service_flows: |_, tables, pair| {
+        let is_exit = |port| tables.exit.as_ref().is_some_and(|exit| exit.port == port);
+        pair.ports.into_iter().any(|port| tables.port(port).bars.is_host_port() || is_exit(port))
+    },
     is_cacheable: false,
 };
 
@@ -61,7 +68,8 @@ const HOST_STAGE: Stage = Stage {
 const ACL_STAGE: Stage = Stage {
     selection: |_, from| Selection::all_if(from.is_ruled()),
     reads_packet: |_, _, _| true,
-    reads_pair: |_, tables, pair| pair.ports.iter().any(|port| tables.port(*port).policy.is_some()),
+    reads_pair: |_, tables, pair| pair.has_policy(tables),
+    prevents_service_flows: |_, tables, pair| pair.has_policy(tables),
     is_cacheable: true,
 };
 
@@ -98,6 +106,7 @@ const NAT_STAGE: Stage = Stage {
             })
         })
     },
+    prevents_service_flows: |_, _, _| false,
     is_cacheable: true,
 };
 
@@ -120,6 +129,9 @@ const RETURN_PATH: Stage = Stage {
         is_from_client && (is_from_host || matches!(from.role, Role::Tunnel(_)))
             || is_to_client && !is_from_host
             || addresses.iter().any(|address| connections.is_translated(*address, state.tick))
+    },
+    prevents_service_flows: |state, _, pair| {
+        pair.addresses.iter().any(|address| state.connections.has_return_path(*address, state.tick))
     },
     is_cacheable: false,
 };
@@ -211,6 +223,21 @@ pub(crate) fn uncacheable_generation(state: &WorkerState) -> u64 {
 /// Whether any stage reads the ports of the packets between two addresses, or tracks their connections.
 pub(crate) fn reads_pair(state: &WorkerState, tables: &Tables, pair: &AddressPair) -> bool {
     STAGES.iter().any(|stage| (stage.reads_pair)(state, tables, pair))
+}
+
+/// Whether each connection between a client and a backend needs flows of its own.
+pub(crate) fn prevents_service_flows(
+    state: &WorkerState,
+    tables: &Tables,
+    pair: &AddressPair,
+) -> bool {
+    STAGES.iter().any(|stage| (stage.prevents_service_flows)(state, tables, pair))
+}
+
+impl AddressPair {
+    fn has_policy(&self, tables: &Tables) -> bool {
+        self.ports.iter().any(|port| tables.port(*port).policy.is_some())
+    }
 }
 
 impl Stage {

@@ -96,11 +96,19 @@ impl Switch {
     fn change_observers<R>(&mut self, change: impl FnOnce(&mut Observers) -> R) -> R {
         let observers = self.state.watch.get_or_insert_default();
         let result = change(observers);
-        self.state.watch.take_if(|observers| observers.is_empty());
+        self.drop_finished_observers();
         if let Some(installer) = self.installer.as_mut().filter(|_| self.state.watch.is_some()) {
             installer.revoke_observed(&mut self.state, self.tables.current());
         }
         result
+    }
+
+    #[inline(never)]
+    fn drop_finished_observers(&mut self) {
+        self.state.watch.take_if(|observers| observers.is_empty());
+        if let Some(installer) = &mut self.installer {
+            installer.set_observing(self.state.watch.is_some());
+        }
     }
 
     /// The table snapshot with which the last batch was processed.
@@ -309,7 +317,7 @@ impl Pipeline for Switch {
         }
         if let Some(observers) = &mut self.state.watch {
             observers.begin();
-            self.state.watch.take_if(|observers| observers.is_empty());
+            self.drop_finished_observers();
         }
     }
 

@@ -76,7 +76,8 @@ impl Object {
         })
     }
 
-    fn with_maps(
+    /// Parses a BPF object, and takes each map from `open`, which gets its name and its declared shape.
+    pub fn with_maps(
         bytes: &[u8],
         open: impl Fn(&str, Shape) -> Result<OwnedFd, Errno>,
     ) -> Result<Self, Errno> {
@@ -176,6 +177,24 @@ pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     Ok([kind, key, value, entries, flags])
 }
 
+/// Sets or clears an element of a program array. Clearing one that is set waits for an RCU grace period.
+pub fn set_program(
+    array: BorrowedFd<'_>,
+    index: u32,
+    program: Option<BorrowedFd<'_>>,
+) -> Result<(), Errno> {
+    let (mut attributes, value) = (ZEROED_ATTRS, program.map(raw_fd));
+    attributes.__bindgen_anon_2.map_fd = raw_fd(array);
+    attributes.__bindgen_anon_2.key = address(&raw const index);
+    attributes.__bindgen_anon_2.__bindgen_anon_1.value = value.as_ref().map_or(0, |fd| address(fd));
+    let command = value.map_or(bpf_cmd::BPF_MAP_DELETE_ELEM, |_| bpf_cmd::BPF_MAP_UPDATE_ELEM);
+    // SAFETY: the key and the value have the sizes of a program array's, and outlive the call.
+    match unsafe { call(command, &mut attributes) } {
+        Err(Errno::NOENT) if program.is_none() => Ok(()),
+        result => result.map(drop),
+    }
+}
+
 /// Pins a map or a program on a BPF file system.
 pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
     let (mut attributes, path) = (ZEROED_ATTRS, path.into_c_str()?);
@@ -236,15 +255,22 @@ pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno>
     unsafe { call(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)
 }
 
-/// Runs a tc program on a frame (`BPF_PROG_TEST_RUN`), and returns its verdict and the output frame, which must not be longer.
-pub fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Vec<u8>), Errno> {
+/// Runs a tc program on a frame (`BPF_PROG_TEST_RUN`) at the device with this index. Returns its verdict and the output frame, which must not be longer.
+pub fn test_run(
+    program: BorrowedFd<'_>,
+    index: u32,
+    frame: &[u8],
+) -> Result<(u32, Vec<u8>), Errno> {
     let (mut attributes, mut output) = (ZEROED_ATTRS, vec![0; frame.len()]);
+    // `struct __sk_buff`, up to `ifindex`.
+    let context = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, index];
+    (attributes.test.ctx_in, attributes.test.ctx_size_in) = (address(context.as_ptr()), 44);
     let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;
     attributes.test.prog_fd = raw_fd(program);
     (attributes.test.data_in, attributes.test.data_size_in) = (address(frame.as_ptr()), length);
     (attributes.test.data_out, attributes.test.data_size_out) =
         (address(output.as_mut_ptr()), length);
-    // SAFETY: the kernel uses at most `length` bytes of each buffer, and writes the result.
+    // SAFETY: the kernel uses at most `length` bytes of each buffer, reads the context, and writes the result.
     unsafe {
         call(bpf_cmd::BPF_PROG_TEST_RUN, &mut attributes).map(|_| (attributes.test.retval, output))
     }

@@ -93,7 +93,7 @@ pub struct Segment {
 }
 
 /// The forwarding action for a flow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Decision {
     /// The packets that it applies to.
     pub matched: Fields,
@@ -145,7 +145,7 @@ impl Fields {
         !self.ports.contains(&[0; 2])
     }
 
-    /// Whether exactly one of the two ports is a wildcard. Only the release 713f164 installs such flows; the tc programs never match them.
+    /// Whether exactly one of the two ports is a wildcard, as in a [service flow](super::ServiceFlow).
     pub fn is_template(&self) -> bool {
         (self.ports[0] == [0; 2]) != (self.ports[1] == [0; 2])
     }

@@ -6,9 +6,12 @@
 
 mod btf;
 mod decision;
+mod mapping;
 mod programs;
+mod services;
 mod table;
 
 pub use decision::{Decision, DeviceId, Fields, Segment};
 pub use programs::{Error, Hook, Programs};
+pub use services::{Backends, ServiceFlow, ServiceTable};
 pub use table::{Admission, Entry, Events, FlowHash, Notes, SLOTS, Table};

@@ -16,10 +16,11 @@ use aya::include_bytes_aligned;
 use netdev::bpf::{self, Object};
 use netdev::netlink::{self, Netlink};
 use netdev::xdp::Pins;
-use rustix::io::Errno;
+use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use thiserror::Error;
 
 use super::btf::Btf;
+use super::services::ServiceTable;
 use super::table::Table;
 use crate::time::Nanos;
 
@@ -35,6 +36,14 @@ const SKB_MEMBERS: [(&str, i32); 3] =
     [("csum_start", 0x736b_6200), ("mac_header", 0x736b_6201), ("ip_summed", 0x736b_6202)];
 
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
+static TRACKING_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/tracking.o");
+
+/// The programs that have a version with service flows, each with the program array and the index by which it calls that version.
+const TRACKING_PROGRAMS: [(&str, &str, u32); 3] = [
+    ("heddle_veth", "classifiers", 0),
+    ("heddle_tunnel", "classifiers", 1),
+    (VETH_FILTER, "filters", 0),
+];
 
 /// The loaded programs and their table.
 #[derive(Debug)]
@@ -92,11 +101,9 @@ impl Programs {
         // Removes an obsolete map that commit 713f164 pinned.
         let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
         let object = Object::open(OBJECT, directory.as_deref()).map_err(io::Error::from)?;
-        let array =
-            object.maps.get(TABLE_MAP).ok_or_else(|| Error::Object(TABLE_MAP.to_owned()))?;
         let mut programs = Self {
             loaded: object.programs().map(|name| (name.clone(), OnceLock::new())).collect(),
-            table: Arc::new(Table::map(array.as_fd(), seed)?),
+            table: Arc::new(Table::map(map_of(&object, TABLE_MAP)?, seed)?),
             object,
             skb_layout: skb_layout(),
             _lock: lock,
@@ -139,6 +146,33 @@ impl Programs {
     /// The flow table.
     pub fn table(&self) -> &Arc<Table> {
         &self.table
+    }
+
+    /// Makes the programs of veths and tunnels apply [service flows](super::ServiceFlow), with the conntrack table in this BPF array.
+    /// That takes over 100 ms, and lasts beyond the process.
+    pub fn start_tracking(&self, conntrack: BorrowedFd<'_>) -> Result<ServiceTable, Error> {
+        let open = |name: &str, shape| match self.object.maps.get(name) {
+            Some(map) => fcntl_dupfd_cloexec(map, 0),
+            None if name == "lines" => fcntl_dupfd_cloexec(conntrack, 0),
+            None => bpf::create_map(name, shape),
+        };
+        let object = Object::with_maps(TRACKING_OBJECT, open).map_err(io::Error::from)?;
+        for (name, array, index) in TRACKING_PROGRAMS {
+            let array = map_of(&self.object, array)?;
+            let set = |program: OwnedFd| bpf::set_program(array, index, Some(program.as_fd()));
+            self.verify(&object, name)
+                .and_then(set)
+                .map_err(|errno| Error::Program(name.to_owned(), errno))?;
+        }
+        Ok(ServiceTable::map(map_of(&object, "services")?)?)
+    }
+
+    /// Unloads the programs of [`Programs::start_tracking`], also an earlier process's, which releases their conntrack table.
+    pub fn stop_tracking(&self) -> Result<(), Error> {
+        TRACKING_PROGRAMS.into_iter().try_for_each(|(_, array, index)| {
+            Ok(bpf::set_program(map_of(&self.object, array)?, index, None)
+                .map_err(io::Error::from)?)
+        })
     }
 
     /// The filter that keeps offloaded packets from a veth's packet sockets.
@@ -191,20 +225,32 @@ impl Programs {
     /// # Errors
     /// [`Error::Io`] if the kernel refuses the frame.
     pub fn test_run(&self, hook: Hook, frame: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        self.test_run_on(hook, 1, frame)
+    }
+
+    /// As [`Programs::test_run`], for the device with this index in the thread's namespace.
+    pub fn test_run_on(
+        &self,
+        hook: Hook,
+        index: u32,
+        frame: &[u8],
+    ) -> Result<Option<Vec<u8>>, Error> {
         const TC_ACT_REDIRECT: u32 = 7;
-        let result = bpf::test_run(self.program(hook.program())?, frame);
+        let result = bpf::test_run(self.program(hook.program())?, index, frame);
         let (action, frame) = result.map_err(io::Error::from)?;
         Ok((action == TC_ACT_REDIRECT).then_some(frame))
     }
 
     fn program(&self, name: &str) -> Result<BorrowedFd<'_>, Error> {
         let loaded = self.loaded.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
-        let loaded = loaded.get_or_init(|| {
-            let offsets = self.skb_layout.unwrap_or_default();
-            let replacements = [0, 1, 2].map(|index| (SKB_MEMBERS[index].1, offsets[index]));
-            self.object.load(name, &replacements).map_err(|error| error.source)
-        });
+        let loaded = loaded.get_or_init(|| self.verify(&self.object, name));
         loaded.as_ref().map(AsFd::as_fd).map_err(|errno| Error::Program(name.to_owned(), *errno))
+    }
+
+    fn verify(&self, object: &Object, name: &str) -> Result<OwnedFd, Errno> {
+        let offsets = self.skb_layout.unwrap_or_default();
+        let replacements = [0, 1, 2].map(|index| (SKB_MEMBERS[index].1, offsets[index]));
+        object.load(name, &replacements).map_err(|error| error.source)
     }
 }
 
@@ -219,6 +265,10 @@ impl Hook {
             Self::TransitOuter => "heddle_outer",
         }
     }
+}
+
+fn map_of<'o>(object: &'o Object, name: &str) -> Result<BorrowedFd<'o>, Error> {
+    object.maps.get(name).map(AsFd::as_fd).ok_or_else(|| Error::Object(name.to_owned()))
 }
 
 fn skb_layout() -> Option<[i32; 3]> {

@@ -12,18 +12,16 @@
 //! A packet must not overtake earlier ones that wait for a worker. So the programs count misses in
 //! a *backlog* by flow hash, workers count what they have sent on, and a new flow becomes active
 //! with the first packet that finds the two equal.
-#![allow(unsafe_code)]
 
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
-use std::ptr::{self, NonNull};
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU32, AtomicU64};
-
-use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, fence};
 
 use super::decision::{DECISION_WORDS, Decision, Fields};
+use super::mapping::{Atomics, Mapping};
+use super::services::{Backends, ServiceFlow, ServiceTable};
 use crate::time::Nanos;
 use crate::wire::ipv6::mapped;
 
@@ -46,14 +44,22 @@ const NEW_FIN: u64 = 1 << 9;
 const NEW_SYN_ACK: u64 = 1 << 10;
 const NEW_EVENTS: u64 = NEW_DATA | NEW_FIN | NEW_SYN_ACK;
 
+/// The values of a slot's `admission` word for each kind of [`ServiceFlow`].
+const STATELESS: u64 = 8;
+const LOOKUP: u64 = 9;
+const TRACKED: u64 = 10;
+
 /// The mapped table.
 #[derive(Debug)]
-pub struct Table(NonNull<SharedLayout>);
+pub struct Table {
+    shared: Mapping<SharedLayout>,
+    /// The number of this process's workers that trace or capture packets.
+    observers: AtomicUsize,
+}
 
-// SAFETY: the mapping consists of atomics, and belongs to no thread.
-unsafe impl Send for Table {}
-// SAFETY: as above.
-unsafe impl Sync for Table {}
+#[expect(unsafe_code)]
+// SAFETY: it consists of atomics.
+unsafe impl Atomics for SharedLayout {}
 
 #[repr(C)]
 struct SharedLayout {
@@ -83,8 +89,8 @@ struct Slot {
     admission: AtomicU64,
     events: AtomicU64,
     notes: Notes,
-    /// For [`Admission::WithSynAck`]: the index and the tag of the client's flow.
-    request: [AtomicU64; 2],
+    /// For [`Admission::WithSynAck`]: the index and the tag of the client's flow. For a [`ServiceFlow`]: its fields.
+    parameters: [AtomicU64; 2],
 }
 
 /// Userspace metadata of a flow. It survives a restart.
@@ -146,44 +152,36 @@ pub struct Entry<'t> {
 }
 
 impl Table {
-    /// The size of the BPF array's only value.
-    pub(super) const BYTES: usize = size_of::<SharedLayout>();
-
     /// A flow table in ordinary memory that no tc program reads, for benchmarks of the userspace side.
     ///
     /// # Errors
     /// If there is no memory or descriptor.
     pub fn without_programs(seed: u64) -> io::Result<Self> {
         let file = rustix::fs::memfd_create("heddle-flows", rustix::fs::MemfdFlags::CLOEXEC)?;
-        rustix::fs::ftruncate(&file, Self::BYTES as u64)?;
+        rustix::fs::ftruncate(&file, size_of::<SharedLayout>() as u64)?;
         Self::map(std::os::fd::AsFd::as_fd(&file), seed)
     }
 
     /// Maps a BPF array. A new one gets `seed`, which must be random.
     pub(super) fn map(array: BorrowedFd<'_>, seed: u64) -> io::Result<Self> {
-        let protection = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing. The kernel
-        // refuses one that is longer than the array.
-        let start =
-            unsafe { mmap(ptr::null_mut(), Self::BYTES, protection, MapFlags::SHARED, array, 0) }?;
-        let table = Self(NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?);
-        let _ = table.shared().seed.compare_exchange(0, seed | 1, Relaxed, Relaxed);
+        let table = Self { shared: Mapping::new(array)?, observers: AtomicUsize::new(0) };
+        let _ = table.shared.seed.compare_exchange(0, seed | 1, Relaxed, Relaxed);
         Ok(table)
     }
 
     /// Lets the programs use the table until this time of `CLOCK_MONOTONIC`.
     pub fn lease(&self, until: Nanos) {
-        self.shared().lease_ns.store(until.0, Release);
+        self.shared.lease_ns.store(until.0, Release);
     }
 
     /// The time that was last passed to [`Table::lease`], by any process.
     pub fn leased_until(&self) -> Nanos {
-        Nanos(self.shared().lease_ns.load(Relaxed))
+        Nanos(self.shared.lease_ns.load(Relaxed))
     }
 
     /// Sets the device indices of the transit veth, which links heddle's namespace to the host's: first heddle's end, then the host's.
     pub fn set_transit(&self, ends: [u32; 2]) {
-        for (field, end) in self.shared().transit_ifindices.iter().zip(ends) {
+        for (field, end) in self.shared.transit_ifindices.iter().zip(ends) {
             field.store(end.into(), Release);
         }
     }
@@ -191,15 +189,15 @@ impl Table {
     /// Sets the local VXLAN endpoint, and the index of the TAP that passes tunnel packets without a matching flow to the workers.
     pub fn set_underlay(&self, local: SocketAddr, tap: u32) {
         let [high, low]: [u64; 2] = zerocopy::transmute!(mapped(local.ip()));
-        for (field, word) in self.shared().underlay.iter().zip([high, low, tap.into()]) {
+        for (field, word) in self.shared.underlay.iter().zip([high, low, tap.into()]) {
             field.store(word, Release);
         }
-        self.shared().port.store(local.port().to_be().into(), Release);
+        self.shared.port.store(local.port().to_be().into(), Release);
     }
 
     /// Hashes the fields of a packet.
     pub fn hash(&self, fields: &Fields) -> FlowHash {
-        let seed = self.shared().seed.load(Relaxed);
+        let seed = self.shared.seed.load(Relaxed);
         let hash_of = |fields: Fields| fields.any_ports().words().into_iter().fold(seed, mix);
         let (wildcard, unmarked) = (hash_of(*fields), fields.unmarked());
         let hash_without_dscp = if unmarked == *fields { wildcard } else { hash_of(unmarked) };
@@ -225,25 +223,85 @@ impl Table {
 
     /// Adds a flow with these [flags](Notes::flags), unless its bucket is full.
     pub fn insert(&self, decision: &Decision, admission: Admission, flags: u64) -> bool {
-        self.insert_with(decision, admission, flags, [0; 2])
+        self.insert_with(
+            decision,
+            self.bucket_hash(&decision.matched),
+            admission as u64,
+            flags,
+            [0; 2],
+        )
     }
 
     /// Installs the reverse flow of a SYN that is about to be sent. It matches no packet until the SYN-ACK, which is
     /// then recorded as an [event](Events::follows_syn_ack) of the `request` flow.
     pub fn insert_reply(&self, decision: &Decision, request: Entry<'_>, flags: u64) -> bool {
-        let request_slot = [request.index as u64, request.tag_value];
-        self.insert_with(decision, Admission::WithSynAck, flags, request_slot)
+        let (hash, request_slot) =
+            (self.bucket_hash(&decision.matched), [request.index as u64, request.tag_value]);
+        self.insert_with(decision, hash, Admission::WithSynAck as u64, flags, request_slot)
+    }
+
+    /// Adds a service flow, unless its bucket is full.
+    pub fn insert_service_flow(&self, decision: &Decision, kind: ServiceFlow, flags: u64) -> bool {
+        let (admission, parameters) = match kind {
+            ServiceFlow::Stateless => (STATELESS, [0; 2]),
+            ServiceFlow::Lookup { segment, backends: Backends::One(backend) } => {
+                (LOOKUP, [segment.0.into(), self.selector(backend)])
+            }
+            ServiceFlow::Lookup { segment, backends: Backends::Ring(number) } => {
+                (LOOKUP, [segment.0.into(), number as u64])
+            }
+            ServiceFlow::Tracked { last_word, .. } => (TRACKED, [last_word, 0]),
+        };
+        let hash = self.service_hash(&decision.matched, kind);
+        self.insert_with(decision, hash, admission, flags, parameters)
+    }
+
+    /// Whether there is a live service flow of this kind for these fields.
+    pub fn has_service_flow(&self, fields: &Fields, kind: ServiceFlow) -> bool {
+        self.search(fields, self.service_hash(fields, kind)).is_some()
+    }
+
+    /// Revokes all service flows. A conntrack entry that a tc program adds meanwhile is either visible afterwards, or removed again.
+    pub fn retire_service_flows(&self) {
+        self.entries().filter(Entry::is_service_flow).for_each(|entry| entry.retire());
+        fence(SeqCst);
+    }
+
+    /// The hash by which the tc programs find the [`ServiceFlow::Tracked`] for a socket. It is never the number of a Maglev table.
+    pub fn selector(&self, socket: SocketAddr) -> u64 {
+        let halves: [[u8; 8]; 2] = zerocopy::transmute!(mapped(socket.ip()));
+        let words = halves.map(u64::from_be_bytes).into_iter().chain([socket.port().into()]);
+        words.fold(self.shared.seed.load(Relaxed), mix) | 1 << 63
+    }
+
+    /// Records that a worker has started or stopped tracing or capturing packets.
+    pub fn count_observer(&self, has_started: bool) {
+        self.observers.fetch_add(if has_started { 1 } else { usize::MAX }, Relaxed);
+    }
+
+    /// Whether any worker traces or captures packets.
+    pub fn is_observed(&self) -> bool {
+        self.observers.load(Relaxed) != 0
+    }
+
+    fn service_hash(&self, fields: &Fields, kind: ServiceFlow) -> u64 {
+        match kind {
+            ServiceFlow::Tracked { selector, .. } => {
+                mix(self.bucket_hash(fields), self.selector(selector))
+            }
+            _ => self.bucket_hash(fields),
+        }
     }
 
     fn insert_with(
         &self,
         decision: &Decision,
-        admission: Admission,
+        hash: u64,
+        admission: u64,
         flags: u64,
-        request: [u64; 2],
+        parameters: [u64; 2],
     ) -> bool {
-        let hash = self.bucket_hash(&decision.matched);
-        let SharedLayout { tags, slots, .. } = self.shared();
+        let SharedLayout { tags, slots, .. } = &*self.shared;
         let claim = |index: &usize| {
             tags[*index].load(Relaxed) == TAG_FREE
                 && tags[*index].compare_exchange(TAG_FREE, TAG_CLAIMED, Acquire, Relaxed).is_ok()
@@ -253,9 +311,9 @@ impl Table {
         let state = [packets, bytes, events, &notes.packets, &notes.bytes, &notes.changed_ns];
         notes.flags.store(flags, Relaxed);
         state.into_iter().for_each(|word| word.store(0, Relaxed));
-        slots[index].admission.store(admission as u64, Relaxed);
+        slots[index].admission.store(admission, Relaxed);
         let words = slots[index].decision.iter().zip(decision.encode());
-        let words = words.chain(slots[index].request.iter().zip(request));
+        let words = words.chain(slots[index].parameters.iter().zip(parameters));
         words.for_each(|(word, value)| word.store(value, Relaxed));
         tags[index].store(hash << 8 | ((index % BUCKET_SLOTS) as u64) << 2 | TAG_LIVE, Release);
         true
@@ -266,7 +324,7 @@ impl Table {
     pub fn settle(&self, FlowHash { backlog_row, wildcard, exact }: FlowHash) {
         for hash in [wildcard, exact] {
             let column = (hash >> 56) as usize;
-            self.shared().backlogs[backlog_row * BACKLOG_COLUMNS + column]
+            self.shared.backlogs[backlog_row * BACKLOG_COLUMNS + column]
                 .forwarded
                 .fetch_add(1, Release);
         }
@@ -275,7 +333,7 @@ impl Table {
     /// Resets each count of packets queued for the slow path that is unchanged since the last call, because a full
     /// socket has dropped those packets. `previous` keeps the counts between calls.
     pub fn write_off(&self, previous: &mut Vec<u64>) {
-        let backlogs = &self.shared().backlogs;
+        let backlogs = &self.shared.backlogs;
         previous.resize(backlogs.len(), 0);
         for (SlowPathBacklog { missed, forwarded }, previous) in backlogs.iter().zip(previous) {
             let forwarded_count = forwarded.load(Acquire);
@@ -299,7 +357,7 @@ impl Table {
 
     /// Frees the slots that a killed process was writing. No worker may be inserting.
     pub fn recover(&self) {
-        for tag in self.shared().tags.iter().filter(|tag| tag.load(Relaxed) == TAG_CLAIMED) {
+        for tag in self.shared.tags.iter().filter(|tag| tag.load(Relaxed) == TAG_CLAIMED) {
             tag.store(TAG_FREE, Relaxed);
         }
     }
@@ -321,23 +379,9 @@ impl Table {
 
     #[inline]
     fn entry(&self, index: usize) -> Entry<'_> {
-        let SharedLayout { tags, slots, .. } = self.shared();
+        let SharedLayout { tags, slots, .. } = &*self.shared;
         let tag = &tags[index];
         Entry { index, tag, tag_value: tag.load(Acquire), slot: &slots[index] }
-    }
-
-    #[inline]
-    fn shared(&self) -> &SharedLayout {
-        // SAFETY: the mapping is page-aligned, has `BYTES` and lives as long as `self`; any bytes are
-        // valid atomics.
-        unsafe { self.0.as_ref() }
-    }
-}
-
-impl Drop for Table {
-    fn drop(&mut self) {
-        // SAFETY: `map` has mapped the range, and references into it borrow from `self`.
-        let _ = unsafe { munmap(self.0.as_ptr().cast(), Self::BYTES) };
     }
 }
 
@@ -382,6 +426,22 @@ impl<'t> Entry<'t> {
     /// The TCP FIN flag if the flow has forwarded a FIN, otherwise zero. Always zero for a flow with wildcard ports.
     pub fn ending(&self) -> u8 {
         self.slot.events.load(Relaxed).to_le_bytes()[0]
+    }
+
+    /// Whether it is a [`ServiceFlow`].
+    pub fn is_service_flow(&self) -> bool {
+        self.slot.admission.load(Relaxed) >= STATELESS
+    }
+
+    /// Whether it is a [`ServiceFlow::Lookup`].
+    pub fn is_lookup(&self) -> bool {
+        self.slot.admission.load(Relaxed) == LOOKUP
+    }
+
+    /// The number of the flow's Maglev table, if it has one.
+    pub fn ring(&self) -> Option<usize> {
+        let number = usize::try_from(self.slot.parameters[1].load(Relaxed)).ok();
+        number.filter(|number| self.is_lookup() && *number < ServiceTable::RINGS)
     }
 
     /// Whether the flow is still waiting for its SYN-ACK.

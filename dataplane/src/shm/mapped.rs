@@ -18,7 +18,7 @@ use thiserror::Error;
 use super::{Backing, HUGE_PAGE, Layout, Line, SUMMARY_LINES, SharedLines};
 
 /// The header's size: one page before the lines.
-const HEADER_BYTES: usize = 4096;
+const HEADER_BYTES: usize = SharedLines::HEADER_LINES * size_of::<Line>();
 const MAGIC: u64 = u64::from_be_bytes(*b"hdlLINES");
 const HEADER_VERSION: u64 = 1;
 
@@ -79,6 +79,7 @@ struct Header {
 }
 
 const _: () = assert!(size_of::<Header>() <= HEADER_BYTES && size_of::<Line>() == 64);
+const _: () = assert!(std::mem::offset_of!(Header, summary) == SharedLines::SUMMARY_LINE * 64);
 
 impl SharedLines {
     /// `count` zeroed lines on a new memfd; `name` appears in `/proc/PID/maps`.
@@ -110,17 +111,22 @@ impl SharedLines {
         Self::initialize(file, bytes, layout, count)
     }
 
-    /// Creates `count` zeroed cache lines in a new BPF array, which is pinned at `path`. The whole array is resident, without huge pages.
+    /// Creates `count` zeroed cache lines in a new BPF array, which is pinned at `path`, if any. The whole array is resident, without huge pages.
     ///
     /// # Errors
     /// As [`SharedLines::create`].
-    pub fn create_array(path: &Path, layout: Layout, count: usize) -> Result<Self, SharedError> {
+    pub fn create_array(
+        path: Option<&Path>,
+        layout: Layout,
+        count: usize,
+    ) -> Result<Self, SharedError> {
         let bytes = file_size(count).ok_or(SharedError::TooLarge(count))?;
         let os_error = |call| move |source| system_error(call, bytes, source);
         let entries = u32::try_from(bytes / 64).map_err(|_| SharedError::TooLarge(count))?;
         let array = bpf::create_map("heddle_lines", [ARRAY_MAP, 4, 64, entries, MMAPABLE])
             .map_err(os_error("BPF_MAP_CREATE"))?;
-        bpf::pin(array.as_fd(), path).map_err(os_error("BPF_OBJ_PIN"))?;
+        path.map_or(Ok(()), |path| bpf::pin(array.as_fd(), path))
+            .map_err(os_error("BPF_OBJ_PIN"))?;
         Self::initialize(array, bytes, layout, count)
     }
 
@@ -136,9 +142,13 @@ impl SharedLines {
 
     /// Whether the lines are in a file with a name, or in a BPF array.
     pub fn is_persistent(&self) -> bool {
-        self.fd().is_some_and(|file| {
-            array_size(file).is_some() || fstat(file).is_ok_and(|file| is_owner_only(file.st_mode))
-        })
+        let is_named = |file| fstat(file).is_ok_and(|file| is_owner_only(file.st_mode));
+        self.is_array() || self.fd().is_some_and(is_named)
+    }
+
+    /// Whether the lines are in a BPF array.
+    pub fn is_array(&self) -> bool {
+        self.fd().and_then(array_size).is_some()
     }
 
     /// Maps lines that were created with the same layout, by this or another process.

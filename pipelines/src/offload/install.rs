@@ -35,6 +35,8 @@ pub struct Installer {
     has_bypassed_reply: bool,
     /// The [generation](crate::tables::conntrack::Table::tracking_generation) for which flows were last revoked.
     tracking_generation: u64,
+    /// Whether this worker traces or captures packets.
+    is_observing: bool,
 }
 
 impl Installer {
@@ -48,6 +50,7 @@ impl Installer {
             is_undecided: false,
             has_bypassed_reply: false,
             tracking_generation: 0,
+            is_observing: false,
         }
     }
 
@@ -234,16 +237,24 @@ impl Installer {
 
     #[cold]
     fn revoke_tracked(&self, state: &WorkerState) {
-        let is_tracked = |socket: &SocketAddr| {
-            let (connections, address) = (&state.connections, socket.ip().into());
-            connections.has_return_path(address, state.tick)
-                || connections.is_translated(address, state.tick)
-        };
         for entry in self.table.entries().filter(Entry::is_live) {
-            let matched = entry.decision().matched;
-            if !matched.has_ports() && matched.sockets().iter().any(is_tracked) {
+            let is_tracked = |socket: &SocketAddr| {
+                let (connections, address) = (&state.connections, socket.ip().into());
+                connections.has_return_path(address, state.tick)
+                    || !entry.is_service_flow() && connections.is_translated(address, state.tick)
+            };
+            let Decision { matched, result, .. } = entry.decision();
+            let sockets = [matched.sockets(), result.sockets()];
+            if !matched.has_ports() && sockets.as_flattened().iter().any(is_tracked) {
                 entry.retire();
             }
+        }
+    }
+
+    /// Keeps the sweeper from installing service flows while this worker traces or captures packets.
+    pub(crate) fn set_observing(&mut self, is_observing: bool) {
+        if std::mem::replace(&mut self.is_observing, is_observing) != is_observing {
+            self.table.count_observer(is_observing);
         }
     }
 

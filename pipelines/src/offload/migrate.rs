@@ -15,7 +15,7 @@ use crate::tables::conntrack::{self, Connection, Event, Inserted};
 use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 
-/// Revokes the old release's template flows, and adds the connections of its other flows to conntrack.
+/// Revokes the old release's template flows and any process's service flows, and adds the connections of its other flows to conntrack.
 pub(super) fn adopt(
     table: &Table,
     connections: &conntrack::Table,

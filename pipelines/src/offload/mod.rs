@@ -11,6 +11,8 @@
 //!   sweeper does that regularly, and a worker before it processes another packet of the connection. SYNs and
 //!   resets go to a worker, so the order of the recorded events does not matter. The exception is a connection's first
 //!   SYN-ACK, which is replayed before the client's events.
+//! - The sweeper derives flows for all TCP connections of a client to a service from those of single connections (`services`). They need
+//!   no replay, since the programs update conntrack for them.
 //!
 //! [`Decision`]: dataplane::flows::Decision
 //! [`Events`]: dataplane::flows::Events
@@ -22,6 +24,7 @@ mod migrate;
 mod observed;
 mod probe;
 mod scope;
+mod services;
 mod sweep;
 
 pub use devices::{Device, Devices, Obstacle};

@@ -30,12 +30,14 @@ pub struct Scope {
 }
 
 /// The hashed keys of the table rows that a flow depends on, for its ingress and its egress.
-pub(super) type Dependencies = [[u16; 11]; 2];
+pub(super) type Dependencies = [[u16; 12]; 2];
 
 #[derive(Clone, Copy)]
 enum Key {
     Port(PortId),
     Segment(SegmentId),
+    /// How a network treats new connections. Only service flows depend on it.
+    NewConnections(SegmentId),
     Address(Address),
     Mac(MacAddr),
 }
@@ -103,10 +105,10 @@ impl Scope {
             exit,
             host,
             direct,
-            // These tables are ignored, since multicast, ESP and packets that need a new conntrack entry are never offloaded.
+            crowding,
+            // These tables are ignored, since multicast, ESP and packets that need a new entry for an ACL are never offloaded.
             groups: _,
             inbound: _,
-            crowding: _,
             talkative: _,
             served: _,
         } = tables;
@@ -118,6 +120,9 @@ impl Scope {
             return;
         }
         self.add_host_link(tables, host, &other.host);
+        if *crowding != other.crowding {
+            crowding.iter().for_each(|client| self.add(Key::NewConnections(client.segment)));
+        }
         for (id, port) in ports.unshared(&other.ports).filter_map(with_id(PortId)) {
             self.add_port(id, port, other.port(id));
         }
@@ -220,6 +225,9 @@ impl Scope {
             removed.for_each(|address| self.add(Key::Address(address)));
         }
         if let Some((services, other)) = both_if_distinct(&segment.services, &other.services) {
+            if !services.is_same(other) {
+                self.add(Key::NewConnections(id));
+            }
             Services::visit_changed(services, other, |address| self.add(Key::Address(address)));
         }
     }
@@ -248,6 +256,7 @@ pub(super) fn dependencies(
             Key::Port(device),
             Key::Port(port),
             Key::Segment(segment),
+            if end.is_template() { Key::NewConnections(segment) } else { Key::Segment(segment) },
             Key::Address(source),
             Key::Address(destination),
             Key::Mac(source_mac),
@@ -268,6 +277,7 @@ impl Key {
             Self::Segment(segment) => (2, segment.0.into()),
             Self::Mac(mac) => (3, mac.to_u64()),
             Self::Address(Address { high, low }) => (4, mix(high) ^ low),
+            Self::NewConnections(segment) => (5, segment.0.into()),
         };
         (mix(word ^ kind << 56) >> 48) as u16
     }

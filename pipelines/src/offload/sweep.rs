@@ -3,10 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::fence;
 
 use dataplane::counters::PortCounters;
-use dataplane::flows::{Decision, Entry, Events, Fields, SLOTS, Table};
+use dataplane::flows::{Decision, Entry, Events, Fields, SLOTS, ServiceTable, Table};
 use dataplane::ids::PortId;
 use dataplane::time::Nanos;
 use dataplane::wire::ethernet::TAG_LEN;
@@ -17,6 +18,7 @@ use super::index::Index;
 use super::migrate;
 use super::probe::Prober;
 use super::scope::Scope;
+use super::services::{Context, ServiceFlows};
 use crate::context::state::WorkerState;
 use crate::packet::outer::{V4_LEN, V6_LEN};
 use crate::tables::fdb::Key;
@@ -51,6 +53,7 @@ pub struct Sweeper {
     /// The pipeline state for the synthetic packets that revalidate flows. It shares the workers' conntrack tables.
     state: WorkerState,
     index: Index,
+    services: ServiceFlows,
     backlogs: Vec<u64>,
     next_backlog_check: Nanos,
 }
@@ -69,9 +72,9 @@ impl Sweeper {
     /// Takes over a table, with the flows of an earlier process. No worker may install flows yet.
     pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
         table.recover();
-        let (devices, peers, backlogs) = Default::default();
-        let index = Index::new();
-        Self { table, devices, peers, prober, state, index, backlogs, next_backlog_check: Nanos(0) }
+        let (devices, peers, services, backlogs) = Default::default();
+        let (index, next_backlog_check) = (Index::new(), Nanos(0));
+        Self { table, devices, peers, prober, state, index, services, backlogs, next_backlog_check }
     }
 
     /// The flow table.
@@ -99,13 +102,28 @@ impl Sweeper {
         [self.state.connections, self.state.flows] = tables;
     }
 
+    /// The number of TCP connections to services and backends that have needed a worker.
+    pub const fn missed_connections(&self) -> u64 {
+        self.services.missed_connections
+    }
+
+    /// Installs service flows from now on. The tc programs must use the current NAT table, which must not be replaced.
+    pub fn set_service_table(&mut self, table: ServiceTable) {
+        self.services.shared = Some(table);
+    }
+
+    /// The data of service flows, once they are in use.
+    pub const fn service_table(&self) -> Option<&ServiceTable> {
+        self.services.shared.as_ref()
+    }
+
     /// Creates conntrack entries for the flows inherited from a process of release 713f164. `now` is the workers' time.
     pub fn restore_connections(&mut self, tables: &Tables, now: Nanos) {
         migrate::adopt(&self.table, &self.state.connections, tables, &self.devices, now.tick());
     }
 
-    /// Updates conntrack for the packets that the kernel has forwarded in the flows that a table change can affect. Call it before these
-    /// tables are replaced.
+    /// Updates conntrack for the packets that the kernel has forwarded in the flows that a table change can affect, and revokes such
+    /// service flows. Call it before these tables are replaced.
     pub fn replay(&mut self, scope: &Scope, tables: &Tables, now: Nanos) {
         self.set_time(now);
         let Self { table, devices, prober, state, index, .. } = self;
@@ -113,14 +131,15 @@ impl Sweeper {
             if !index.is_recorded(entry) {
                 index.record(entry, tables, devices);
             }
+            let replay = |events| prober.replay(state, tables, devices, &entry.decision(), events);
             if index.is_in_scope(scope, entry)
-                && take_events(entry, |events| {
-                    prober.replay(state, tables, devices, &entry.decision(), events)
-                }) == Some(false)
+                && (entry.is_service_flow() || take_events(entry, replay) == Some(false))
             {
                 entry.retire();
             }
         }
+        // See `Table::retire_service_flows`.
+        fence(SeqCst);
     }
 
     /// Whether the last sweep has left a slot in use.
@@ -138,6 +157,7 @@ impl Sweeper {
         for entry in table.entries() {
             if !self.index.is_recorded(entry) {
                 self.index.record(entry, tables, &self.devices);
+                self.services.note(tables, &self.devices, entry.decision());
             }
             if !entry.is_live()
                 || !entry.is_unused()
@@ -148,6 +168,9 @@ impl Sweeper {
             }
         }
         self.finish_pass(clock);
+        let Self { devices, prober, state, services, .. } = self;
+        services.shared.iter().for_each(|shared| shared.set_time(now, clock));
+        services.install(Context { table: &table, devices, tables, prober, state });
     }
 
     /// As [`Sweeper::sweep`], and revokes every flow that these tables decide differently. All workers must have
@@ -229,6 +252,9 @@ impl Sweeper {
     ) -> bool {
         if !self.has_same_mac_ports(pass.tables, decision) {
             return false;
+        }
+        if entry.is_service_flow() {
+            return !pass.has_changed;
         }
         if !decision.matched.has_ports() {
             // Revalidating a flow from a learning port also refreshes its source MAC address in the FDB.
@@ -321,7 +347,10 @@ impl Sweeper {
     /// Adds a flow's new packets to the counters of its ports. Returns whether it had any.
     fn count(&self, tables: &Tables, entry: Entry<'_>, decision: &Decision) -> bool {
         let (packets, bytes) = entry.take_counts();
-        if packets == 0 {
+        if entry.is_lookup() {
+            self.state.balancing.begun.add(bytes);
+            return packets > 0;
+        } else if packets == 0 {
             return false;
         }
         for (from, overhead) in self.counters(tables, &decision.matched) {

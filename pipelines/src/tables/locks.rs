@@ -1,22 +1,27 @@
-//! Try-locks for tables in shared memory: one bit per bucket, kept in process memory.
+//! Try-locks for tables in shared memory: one bit per bucket.
 
+use dataplane::shm::Line;
 use dataplane::sync::{AtomicU64, Ordering};
 
-pub(crate) struct Locks(Box<[AtomicU64]>);
+const LINE_BITS: usize = 512;
 
-impl Locks {
-    pub(crate) fn new(buckets: usize) -> Self {
-        Self((0..buckets.div_ceil(64)).map(|_| AtomicU64::new(0)).collect())
-    }
+#[derive(Clone, Copy)]
+pub(crate) struct Locks<'a>(pub(crate) &'a [Line]);
 
-    pub(crate) fn try_one(&self, bucket: usize) -> Option<Locked<'_>> {
-        let word = &self.0[bucket / 64];
+/// The number of lines for `count` locks.
+pub(crate) const fn lines_for(count: usize) -> usize {
+    count.div_ceil(LINE_BITS)
+}
+
+impl<'a> Locks<'a> {
+    pub(crate) fn try_one(self, bucket: usize) -> Option<Locked<'a>> {
+        let word = &self.0[bucket / LINE_BITS].0[bucket / 64 % 8];
         let bit = 1 << (bucket % 64);
         (word.fetch_or(bit, Ordering::Acquire) & bit == 0).then(|| Locked { word, bit })
     }
 
     /// Locks two buckets, which may be the same.
-    pub(crate) fn try_both(&self, first: usize, second: usize) -> Option<[Option<Locked<'_>>; 2]> {
+    pub(crate) fn try_both(self, first: usize, second: usize) -> Option<[Option<Locked<'a>>; 2]> {
         let first_guard = self.try_one(first)?;
         if first == second {
             return Some([Some(first_guard), None]);

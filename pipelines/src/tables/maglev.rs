@@ -66,6 +66,11 @@ impl Ring {
         self.backend_at(scale_hash(flow, SIZE)).into()
     }
 
+    /// The index of each slot's backend.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = u16> {
+        (0..SIZE).map(|slot| self.backend_at(slot))
+    }
+
     #[inline(always)]
     fn backend_at(&self, slot: u32) -> u16 {
         match &self.0 {
@@ -143,7 +148,7 @@ mod tests {
     }
 
     fn owners(ring: &Ring) -> Vec<u16> {
-        (0..SIZE).map(|slot| ring.backend_at(slot)).collect()
+        ring.owners().collect()
     }
 
     /// The Maglev table as release 713f164 builds it, which later releases must match so that all hosts choose the same backend.

@@ -339,6 +339,11 @@ impl Service {
         &self.backends
     }
 
+    /// The Maglev table; `None` if at most one backend accepts new connections.
+    pub(crate) const fn maglev(&self) -> Option<&Ring> {
+        self.maglev.as_ref()
+    }
+
     /// The service's settings.
     pub fn settings(&self) -> Settings {
         self.settings
@@ -366,7 +371,7 @@ impl Service {
 
     /// The candidate backends for a client's new connection to `listener`, preferred one first. A draining backend is
     /// included if it has the MAC address in `remote_choice`, since the choosing host may learn of the drain
-    /// later. An external client with affinity gets the same backend on every host.
+    /// later. An external client with affinity gets the same backend on every host. `dataplane/xdp/services.h` has the same hash.
     pub(crate) fn choices(
         &self,
         [client, listener]: [Socket; 2],

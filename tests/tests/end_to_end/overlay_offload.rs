@@ -49,6 +49,43 @@ fn offloaded_overlay_traffic_appears_in_peer_counters() {
 }
 
 #[test]
+fn new_connections_to_replicas_on_a_peer_need_no_worker_on_either_host() {
+    const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
+    let pair = plan(Family::V4, HostKind::Heddle);
+    let mut plan = Plan { places: vec![0, 1, 1], ..pair };
+    let backends = [1, 2].map(|member| plan.addresses(member)).concat();
+    let backends = Vec::from_iter(backends.iter().map(|address| json!({ "address": address })));
+    plan.settings.more =
+        service_toml("web", json!({ "vip": VIPS, "ports": [80], "backends": backends }));
+    let bed = Testbed::start(plan);
+    for member in [1, 2] {
+        let listener = bed.container(member.into()).listen(("::", 80));
+        thread::spawn(move || {
+            listener.incoming().flatten().for_each(|mut client| _ = client.write_all(&[member]))
+        });
+    }
+    let packets = || [0, 1].map(|host| bed.on(host).total("workers", "packets"));
+    for vip in VIPS {
+        let server = SocketAddr::new(vip.parse().unwrap(), 80);
+        let backend = |_| {
+            let (mut stream, mut member) =
+                (TcpStream::connect_timeout(&server, TIMEOUT).unwrap(), [0]);
+            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+            stream.read_exact(&mut member).map(|()| member[0]).unwrap()
+        };
+        let connect = |count| {
+            bed.container(0).netns().run(|| BTreeSet::from_iter((0..count).map(backend))).unwrap()
+        };
+        connect(if server.is_ipv4() { 4096 } else { 0 });
+        wait_until("new connections need no worker", || {
+            let before = packets();
+            assert_eq!(connect(200), [1, 2].into());
+            packets().iter().zip(before).all(|(now, before)| now - before < 20)
+        });
+    }
+}
+
+#[test]
 fn big_tcp_reaches_peers_with_and_without_encryption() {
     for (peer, encryption) in
         [(HostKind::Kernel, None), (HostKind::Heddle, Some(Encryption::Given))]

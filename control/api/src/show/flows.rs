@@ -67,7 +67,8 @@ impl View {
         let port_name = |fields: &Fields| name_of_port(devices.end(&tables, fields)?.0);
         let rows = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());
         view.ports = rows.filter_map(|row| name_of_port(row.port)).collect();
-        let live = || sweeper.table().entries().filter(Entry::is_live);
+        let live =
+            || sweeper.table().entries().filter(|entry| entry.is_live() && !entry.is_lookup());
         view.total = live().count();
         view.flows = live().filter_map(|entry| Flow::of(entry, port_name)).take(limit).collect();
         view

@@ -1,10 +1,12 @@
 //! The control thread's side of conntrack: gives the workers their tables, aborts the entries of
 //! removed backends and idle connections, and [resets](pipelines::nat::abort) both ends.
 
+use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dataplane::flows::Programs;
 use dataplane::time::Tick;
 use model::Change;
 use pipelines::nat::abort::{self, Probe};
@@ -34,6 +36,21 @@ const MAX_EXPIRY_INTERVAL: u32 = 60;
 /// The seconds after a start within which peers must have announced the backends of inherited connections.
 const ADOPTION_SECONDS: u32 = 30;
 
+/// The number of connections that workers open before the tc programs get the NAT table. A BPF array is resident in full, but that many
+/// connections have touched most pages of a tmpfs file too.
+const CONNECTIONS_BEFORE_TRACKING: u64 = 4096;
+
+/// Whether the tc programs use the NAT table.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Tracking {
+    /// The programs of an earlier process may still be loaded.
+    #[default]
+    Inherited,
+    Off,
+    /// It has been started, or has failed to start.
+    Decided,
+}
+
 pub(crate) struct Connections {
     pub(crate) tables: ConntrackTables,
     /// The deadline after which connections inherited from a previous process are aborted if their backend is still unknown.
@@ -43,6 +60,7 @@ pub(crate) struct Connections {
     /// The value of [`Tables::served`] when connections were last checked against the tables.
     checked_revision: u64,
     expiry: ExpiryScan,
+    tracking: Tracking,
 }
 
 /// The parts of the data plane that conntrack maintenance uses.
@@ -50,6 +68,7 @@ pub(super) struct Datapath<'a> {
     pub workers: &'a Workers,
     pub host: &'a Host,
     pub offload: Option<&'a FlowOffload>,
+    pub programs: Option<&'a Programs>,
     /// The published forwarding tables.
     pub tables: Arc<Tables>,
     /// Whether the old process of a hot restart is still running.
@@ -67,8 +86,9 @@ struct ExpiryScan {
 
 impl Connections {
     pub(super) fn new(tables: ConntrackTables) -> Self {
-        let (adoption_deadline, direct_egress, checked_revision, expiry) = Default::default();
-        Self { tables, adoption_deadline, direct_egress, checked_revision, expiry }
+        let (adoption_deadline, direct_egress, checked_revision, expiry, tracking) =
+            Default::default();
+        Self { tables, adoption_deadline, direct_egress, checked_revision, expiry, tracking }
     }
 
     /// Records the IDs of new networks and endpoints in the conntrack tables. Also notes the
@@ -121,11 +141,41 @@ impl Connections {
         if self.adoption_deadline.take_if(|deadline| now.age(*deadline) == 0).is_some() {
             self.reset_unserved(datapath, &datapath.tables, &Scope::ALL);
         }
+        if let Err(error) = self.maintain_tracking(datapath) {
+            tracing::warn!(%error, "service flows are unavailable, so workers open every connection to a service");
+        }
         let nat = self.tables.nat();
         if nat.tracking_generation() == 0 || nat.memory().is_persistent() {
             return Ok(());
         }
         self.prepare_tables(datapath, &datapath.tables)
+    }
+
+    /// Lets the tc programs open connections, once workers have opened many.
+    fn maintain_tracking(&mut self, datapath: &Datapath<'_>) -> Result<(), Box<dyn Error>> {
+        let offload = datapath.offload.zip(datapath.programs).filter(|_| !datapath.is_taking_over);
+        let Some((FlowOffload { sweeper, .. }, programs)) = offload else { return Ok(()) };
+        if self.tracking == Tracking::Inherited {
+            self.tracking = Tracking::Off;
+            programs.stop_tracking()?;
+        }
+        let is_needed = sweeper.borrow().missed_connections() >= CONNECTIONS_BEFORE_TRACKING;
+        if self.tracking == Tracking::Decided || !is_needed {
+            return Ok(());
+        }
+        self.tracking = Tracking::Decided;
+        if !self.tables.nat().is_shareable() {
+            let previous = self.tables.move_nat_to_array()?;
+            let tables = self.tables.current();
+            sweeper.borrow_mut().set_conntrack(tables.clone());
+            datapath.workers.replace_conntrack(&tables, || {
+                tables[0].copy_slots(&previous, datapath.now());
+                self.tables.pin();
+            })?;
+        }
+        let array = self.tables.nat().file().ok_or("the NAT table has no file")?;
+        sweeper.borrow_mut().set_service_table(programs.start_tracking(array)?);
+        Ok(())
     }
 
     /// Resets idle connections to services. `created` is the number of entries ever created.
@@ -156,6 +206,8 @@ impl Connections {
         let now = datapath.now();
         let is_pinned = self.tables.has_pinned_source();
         if is_pinned {
+            // The previous process's service flows would go on changing the table that is copied.
+            datapath.programs.inspect(|programs| programs.table().retire_service_flows());
             self.adoption_deadline =
                 Some(now.after(if next.peers.is_empty() { 0 } else { ADOPTION_SECONDS }));
         }
@@ -174,11 +226,7 @@ impl Connections {
         if !datapath.is_taking_over {
             self.tables.pin();
         }
-        for worker in &datapath.workers.handles {
-            let tables = self.tables.current();
-            // The previous tables are unmapped on this thread, not on the worker.
-            drop(worker.ask(|worker| worker.engine().pipeline().set_conntrack(tables))?);
-        }
+        datapath.workers.replace_conntrack(&self.tables.current(), || ())?;
         if let Some(offload) = datapath.offload {
             offload.sweeper.borrow_mut().set_conntrack(self.tables.current());
         }

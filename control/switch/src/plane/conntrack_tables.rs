@@ -4,6 +4,8 @@
 //! a tmpfs file or a BPF array replaces it. For return paths, which few hosts have, that happens after the first entry.
 //! The file is *pinned* when it gets the name that the next start looks for. That start copies it into a new
 //! one, since numbers and the size may differ. A hot restart maps the same file.
+//!
+//! The NAT table moves from its tmpfs file to a BPF array when the tc programs need it for service flows.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -19,8 +21,8 @@ use base::hash::fnv1a;
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::Change;
-use netdev::xdp::{PINNED_TABLES, Pins};
-use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2, OWNER_LINES};
+use netdev::xdp::{PINNED_TABLES, Pins, TABLES};
+use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2};
 
 use super::handoff::NOT_RECEIVED;
 
@@ -32,7 +34,8 @@ const TIME_ORIGIN_WORD: usize = 4;
 /// The NAT and ACL conntrack tables.
 pub(crate) struct ConntrackTables {
     tables: [Table; 2],
-    directory: Directory,
+    /// For tmpfs files, and for BPF arrays.
+    directories: [Directory; 2],
     /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
     pub(super) origin: Duration,
 }
@@ -104,24 +107,20 @@ impl ConntrackTables {
             owners: BTreeMap::new(),
         };
         let name = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
-        let mut directory =
-            Directory { base: PINNED_TABLES, owner: owner.to_owned(), name, lock: None };
-        // Pinned arrays stay in use, even if a tmpfs has become available.
-        if !directory.path().exists() {
-            directory.base = Pins::tables_base();
-        }
+        let directory =
+            |base| Directory { base, owner: owner.to_owned(), name: name.clone(), lock: None };
         let tables = [table("nat", nat), table("acl", acl)];
-        Self { tables, directory, origin }
+        Self { tables, directories: [TABLES, PINNED_TABLES].map(directory), origin }
     }
 
     /// Opens the conntrack tables that a previous process has left, and continues from their time origin.
     pub(super) fn open_pinned(&mut self) {
-        self.directory.remove_stale();
+        self.directories.iter_mut().for_each(Directory::remove_stale);
         for table in &mut self.tables {
-            let path = self.directory.path().join(table.name);
-            if !path.exists() {
-                continue;
-            }
+            // Only a crash in `pin` leaves both, and they then have the same entries.
+            let paths =
+                self.directories.each_ref().map(|directory| directory.path().join(table.name));
+            let Some(path) = paths.into_iter().rfind(|path| path.exists()) else { continue };
             match SharedLines::open_file(&path, LAYOUT) {
                 Ok(lines) => {
                     self.origin =
@@ -203,7 +202,11 @@ impl ConntrackTables {
             if table.is_unused && (is_needed || is_pinned || has_entries) {
                 has_changed = true;
                 let previous = Arc::clone(&table.current);
-                if let Err(error) = table.move_to_file(&mut self.directory, self.origin) {
+                let directory = &mut self.directories[usize::from(Pins::tables_base() != TABLES)];
+                (table.is_unused, table.is_inherited) = (false, table.source.is_some());
+                if let Err(error) =
+                    table.move_to_file(directory, self.origin, RandomState::new().hash_one(0))
+                {
                     tracing::warn!(%error, "conntrack cannot use a file: a restart loses its connections");
                 }
                 if has_entries && !Arc::ptr_eq(&previous, &table.current) {
@@ -220,9 +223,22 @@ impl ConntrackTables {
         has_changed
     }
 
+    /// Replaces the NAT table with an empty one that the tc programs can use. Returns the previous one, whose entries have to be copied.
+    pub(super) fn move_nat_to_array(&mut self) -> Result<Arc<conntrack::Table>, Box<dyn Error>> {
+        let previous = Arc::clone(self.nat());
+        if Pins::tables_base() == TABLES && !Pins::are_persistent() {
+            return Err("the BPF file system ends with heddle's mount namespace".into());
+        }
+        self.tables[0].move_to_file(&mut self.directories[1], self.origin, previous.seed())?;
+        self.tables[0].is_unused = false;
+        Ok(previous)
+    }
+
     /// Copies the entries of a hot restart's old process, whose workers are paused.
     pub(super) fn import_inherited(&self, now: Tick) {
         for table in self.tables.iter().filter(|table| !table.is_unused) {
+            // After a failed upgrade, the new process may have been killed during an insertion.
+            table.current.clear_locks();
             table.copy_entries(now);
         }
         if self.tables[0].source.is_none() && self.tables[0].is_inherited {
@@ -235,12 +251,16 @@ impl ConntrackTables {
         for table in &mut self.tables {
             table.source.take_if(|source| !matches!(source, Source::Pinned(_)));
             let is_persistent = table.current.memory().is_persistent();
+            let is_array = table.current.memory().is_array();
             let mut pin = || -> Result<(), Box<dyn Error>> {
-                let path = self.directory.open()?.join(table.name);
-                Ok(table
-                    .temp_path
-                    .take()
-                    .map_or(Ok(()), |temp_path| fs::rename(temp_path, path))?)
+                let path = self.directories[usize::from(is_array)].open()?.join(table.name);
+                if let Some(temp_path) = table.temp_path.take() {
+                    fs::rename(temp_path, path)?;
+                    let _ = fs::remove_file(
+                        self.directories[usize::from(!is_array)].path().join(table.name),
+                    );
+                }
+                Ok(())
             };
             if is_persistent && let Err(error) = pin() {
                 tracing::warn!(%error, "cannot pin the conntrack table: a restart loses its connections");
@@ -250,9 +270,11 @@ impl ConntrackTables {
 
     /// Removes the files.
     pub(crate) fn discard(&mut self) {
-        let _ = fs::remove_dir_all(self.directory.path());
-        self.directory.lock = None;
-        self.directory.remove_stale();
+        for directory in &mut self.directories {
+            let _ = fs::remove_dir_all(directory.path());
+            directory.lock = None;
+            directory.remove_stale();
+        }
     }
 }
 
@@ -314,18 +336,18 @@ impl Table {
         &mut self,
         directory: &mut Directory,
         origin: Duration,
+        seed: u64,
     ) -> Result<(), Box<dyn Error>> {
-        (self.is_unused, self.is_inherited) = (false, self.source.is_some());
         let path = directory.open()?.join(format!("{}-new", self.name));
         // A failed hot restart leaves this file.
         let _ = fs::remove_file(&path);
-        let create = match directory.base {
-            PINNED_TABLES => SharedLines::create_array,
-            _ => SharedLines::create_file,
-        };
-        let lines = create(&path, LAYOUT, self.current.lines() + OWNER_LINES)?;
+        let count = conntrack::with_trailer(self.current.capacity());
+        let lines = match directory.base {
+            PINNED_TABLES => SharedLines::create_array(Some(&path), LAYOUT, count),
+            _ => SharedLines::create_file(&path, LAYOUT, count),
+        }?;
         lines.notes().0[TIME_ORIGIN_WORD].store(Nanos::from(origin).0, Relaxed);
-        let table = conntrack::Table::with_owners(lines, RandomState::new().hash_one(0));
+        let table = conntrack::Table::with_owners(lines, seed);
         self.owners.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
         (self.current, self.temp_path) = (Arc::new(table), Some(path));
         Ok(())

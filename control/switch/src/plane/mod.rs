@@ -281,6 +281,7 @@ impl Plane {
             workers: &self.workers,
             host: &self.host,
             offload: self.offload.as_ref(),
+            programs: self.resources.offload().loaded().map(|programs| &**programs),
             tables: self.tables.current(),
             is_taking_over: self.inherited.is_some(),
         };

@@ -2,6 +2,7 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use base::privileges::{SandboxProfile, confine};
@@ -11,11 +12,11 @@ use dataplane::ids::PortId;
 use dataplane::memory::Pool;
 use dataplane::publish::{Generation, Publication};
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, WorkerError, WorkerSlot};
+use dataplane::worker::{Handle, Policy, Worker, WorkerError, WorkerSlot};
 use pipelines::context::state::{Balancing, Learning, WorkerState};
 use pipelines::switch::Switch;
-use pipelines::tables::Tables;
 use pipelines::tables::duplicates::DuplicateLog;
+use pipelines::tables::{Tables, conntrack};
 use protocols::host_stack::Wiring;
 use rtrb::{Producer, RingBuffer};
 
@@ -93,6 +94,35 @@ impl Workers {
             }
         }
         Ok(())
+    }
+
+    /// Stops all workers between two batches, runs `copy`, and continues them with other conntrack tables. Packets wait in their queues meanwhile.
+    pub(super) fn replace_conntrack(
+        &self,
+        tables: &[Arc<conntrack::Table>; 2],
+        copy: impl FnOnce(),
+    ) -> Result<(), WorkerError> {
+        std::thread::scope(|scope| {
+            // Nothing is sent on these channels: `recv` returns when all senders are dropped.
+            let (running, all_stopped) = channel::<()>();
+            let stop = |worker| {
+                let ((resume, resumed), running, tables) =
+                    (channel::<()>(), running.clone(), tables.clone());
+                let command = move |worker: &mut Worker<Switch>| {
+                    drop(running);
+                    let _ = resumed.recv();
+                    worker.engine().pipeline().set_conntrack(tables)
+                };
+                // The previous tables are unmapped on this thread, not on the worker.
+                (resume, scope.spawn(move || Handle::ask(worker, command).map(drop)))
+            };
+            let (resume, threads): (Vec<_>, Vec<_>) = self.handles.iter().map(stop).unzip();
+            drop(running);
+            let _ = all_stopped.recv();
+            copy();
+            drop(resume);
+            threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
+        })
     }
 
     /// Sets each worker's scheduling policy, and returns the previous ones.

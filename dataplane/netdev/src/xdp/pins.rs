@@ -77,17 +77,14 @@ impl Pins {
     /// The base directory for new tables: [`TABLES`] if it is mounted, or if a new mount lasts until the next boot. In a container
     /// or under `ip netns exec`, that mount would end with the mount namespace, while the BPF file system can be the host's.
     pub fn tables_base() -> &'static str {
-        /// `PROC_PID_INIT_INO` (`linux/proc_ns.h`).
-        const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
-        // Mount IDs are unique across namespaces, so a process's first mount identifies its mount namespace.
-        let first_mount = |pid| {
-            let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).ok()?;
-            mounts.split(' ').next().map(str::to_owned)
-        };
-        let is_on_host = fs::metadata("/proc/self/ns/pid")
-            .is_ok_and(|namespace| namespace.ino() == INITIAL_PID_NAMESPACE)
-            && first_mount("1") == first_mount("self");
-        if is_on_host || is_mount_point(TABLES.as_ref()) { TABLES } else { PINNED_TABLES }
+        if is_on_host() || is_mount_point(TABLES.as_ref()) { TABLES } else { PINNED_TABLES }
+    }
+
+    /// Whether BPF pins outlive the process. They do not if heddle has mounted their file system in a private mount namespace.
+    pub fn are_persistent() -> bool {
+        let own_mount = format!("{OURS} {MOUNT_POINT} bpf ");
+        let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        is_on_host() || !mounts.lines().any(|line| line.starts_with(&own_mount))
     }
 
     /// The directory of this heddle's pins.
@@ -241,7 +238,21 @@ fn mount_if_missing(mount_point: &Path) -> io::Result<()> {
         return Ok(());
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    Ok(mount("bpf", mount_point, "bpf", flags, c"mode=0700")?)
+    Ok(mount(OURS, mount_point, "bpf", flags, c"mode=0700")?)
+}
+
+/// Whether the process is in the initial PID and mount namespaces.
+fn is_on_host() -> bool {
+    /// `PROC_PID_INIT_INO` (`linux/proc_ns.h`).
+    const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
+    // Mount IDs are unique across namespaces, so a process's first mount identifies its mount namespace.
+    let first_mount = |pid| {
+        let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).ok()?;
+        mounts.split(' ').next().map(str::to_owned)
+    };
+    fs::metadata("/proc/self/ns/pid")
+        .is_ok_and(|namespace| namespace.ino() == INITIAL_PID_NAMESPACE)
+        && first_mount("1") == first_mount("self")
 }
 
 /// Mounts a dedicated tmpfs, because `/run` has a size limit, and touching a mapped file on a full tmpfs raises `SIGBUS`.

@@ -5,6 +5,7 @@ mod programs;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use super::Comparison;
 use super::table::{Reading, Table};
@@ -16,6 +17,10 @@ use deployment::{Deployment, HostLayout};
 use programs::{Program, RunningPrograms};
 
 const KERNEL: &str = "kernel, nftables DNAT";
+/// The warm-up has the thousands of connections after which heddle uses service flows. Its turns are short, because wrk's requests time out
+/// while it is paused.
+const WARM_UP_TURNS: usize = 25;
+const WARM_UP_TURN: Duration = Duration::from_millis(100);
 
 struct Workload {
     name: &'static str,
@@ -125,6 +130,11 @@ fn measure_row(
         Program::LargeFiles => ("throughput", "Gbit/s", "Gbit", 1.0),
         _ => ("requests", "/s", "million requests", 1e6),
     };
+    if matches!(program, Program::NewConnections(2..)) && !context.options.quick {
+        for (_, load) in running_programs.iter().cycle().take(2 * WARM_UP_TURNS) {
+            load.run(WARM_UP_TURN, context.cancel)?;
+        }
+    }
     with_spinners(has_cpu_load, || {
         context.run_order(running_programs.len()).try_for_each(|index| {
             let (subject, load) = &running_programs[index];

@@ -100,12 +100,16 @@ impl Connection {
         let [e, f] = self.backend.address.to_words();
         let ports = [self.client.port, self.service.port, self.backend.port, self.segment.0];
         let ports = ports.into_iter().fold(0, |word, port| word << 16 | u64::from(port));
-        let flags = self.idle.to_bits() << 2 | u8::from(self.source != self.client.port);
-        let mac_word =
-            u64::from(self.protocol) << 56 | u64::from(flags) << 48 | self.station.to_u64();
-        for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, mac_word]) {
+        for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, self.last_word()]) {
             word.store(value, Ordering::Relaxed);
         }
+    }
+
+    /// The word with the protocol, the flags and the MAC address.
+    #[inline(always)]
+    pub(crate) fn last_word(&self) -> u64 {
+        let flags = self.idle.to_bits() << 2 | u8::from(self.source != self.client.port);
+        u64::from(self.protocol) << 56 | u64::from(flags) << 48 | self.station.to_u64()
     }
 }
 

@@ -22,7 +22,7 @@ pub(super) enum Kind {
 pub(super) struct Hash(pub(super) u64);
 
 /// The secret of a table's hash.
-pub(super) struct Key([u64; 6]);
+pub(super) struct Key(pub(super) [u64; 6]);
 
 impl Key {
     pub(super) fn new(seed: u64) -> Self {

@@ -15,13 +15,23 @@ use crate::tables::maglev::mix;
 /// The layout of commits 147231e and 713f164: a bucket is a line of state words and a line per connection.
 pub const LAYOUT_2: Layout = Layout { version: 2, ..LAYOUT };
 
-/// The cache lines for the names' hashes that [`Table::with_owners`] needs in addition to [`lines_for`](super::lines_for).
-pub const OWNER_LINES: usize = (1 << u16::BITS) / 8;
+/// The cache lines for the hashes of the owners' names.
+pub(super) const OWNER_LINES: usize = (1 << u16::BITS) / 8;
+/// A bucket needs three locks, and a line holds 512.
+const LINES_PER_LOCK_LINE: usize = LINES * 512 / 3;
+
+/// The number of lines with which [`Table::with_owners`] has this [capacity](Table::capacity).
+pub const fn with_trailer(capacity: usize) -> usize {
+    let bucket_lines = capacity.div_ceil(WAYS) * LINES;
+    bucket_lines + OWNER_LINES + bucket_lines / (LINES_PER_LOCK_LINE - 1) + 2
+}
 
 impl Table {
-    /// Like [`Table::new`], but reserves the last [`OWNER_LINES`] cache lines for recording which network or port has each number.
+    /// Like [`Table::new`], but the [last lines](with_trailer) record which network or port has each number, and hold the locks.
     pub fn with_owners(lines: SharedLines, seed: u64) -> Self {
-        lines.notes().0[notes::OWNER_LINES].store(OWNER_LINES as u64, Ordering::Relaxed);
+        let lock_lines = lines.len().saturating_sub(OWNER_LINES) / LINES_PER_LOCK_LINE + 1;
+        lines.notes().0[notes::TRAILER_LINES]
+            .store((OWNER_LINES + lock_lines) as u64, Ordering::Relaxed);
         Self::new(lines, seed)
     }
 
@@ -45,6 +55,33 @@ impl Table {
         self.add_all(entries, now)
     }
 
+    /// Makes this empty table a copy of one with the same capacity and [seed](Table::seed). Every entry keeps its slot, so unlike
+    /// [`Table::import`] it loses none of a full table. No other thread may use either meanwhile.
+    pub fn copy_slots(&self, from: &Self, now: Tick) {
+        for (slot, state) in from.slots().filter(|(_, state)| state.is_kept(now)) {
+            let (connection, _) = from.read(slot);
+            let [_, reverse] = self.key.both(Kind::of_tag(state.tag()), &connection);
+            let new_state = |filling: State| filling.copied_from(state.tag(), state);
+            let _ = self.fill(slot, State(0), reverse, &connection, new_state, now);
+            self.aborts.record(&connection, state);
+        }
+        self.tracked.copy_addresses(&from.tracked);
+    }
+
+    /// The secret of the table's hash.
+    pub fn seed(&self) -> u64 {
+        self.lines.notes().0[notes::SEED].load(Ordering::Relaxed)
+    }
+
+    /// Releases the locks that a killed process has held. No other thread may add connections meanwhile.
+    pub fn clear_locks(&self) {
+        self.locks()
+            .0
+            .iter()
+            .flat_map(|line| &line.0)
+            .for_each(|word| word.store(0, Ordering::Relaxed));
+    }
+
     /// As [`Table::import`], from lines with [`LAYOUT_2`]. Their network numbers are still valid, and their writers
     /// are paused.
     pub fn import_layout_2(&self, from: &SharedLines, now: Tick) -> usize {
@@ -64,7 +101,7 @@ impl Table {
     /// Copies the live connections that `keep` accepts to a new table. `lines` must be zeroed and of this table's
     /// size.
     pub fn copy(&self, lines: SharedLines, now: Tick, keep: impl Fn(&Connection) -> bool) -> Self {
-        let table = Self::new(lines, self.lines.notes().0[notes::SEED].load(Ordering::Relaxed));
+        let table = Self::new(lines, self.seed());
         let entries =
             self.entries(now).map(|(entry, state)| (Kind::of_tag(state.tag()), entry, state));
         table.add_all(entries.filter(|(_, entry, state)| state.is_alive(now) && keep(entry)), now);

@@ -103,8 +103,11 @@ impl Table {
         let ([first, second], [third, fourth]) =
             (self.buckets_of(forward), self.index_lines(reverse));
         // Always lock in this order, so that one of two competing workers gets all the locks.
-        let Some(_buckets) = self.locks.try_both(first, second) else { return Ok(Inserted::Busy) };
-        let Some(_index) = self.index_locks.try_both(third, fourth) else {
+        let Some(_buckets) = self.locks().try_both(first, second) else {
+            return Ok(Inserted::Busy);
+        };
+        let Some(_index) = self.locks().try_both(self.buckets + third, self.buckets + fourth)
+        else {
             return Ok(Inserted::Busy);
         };
         let (request, reply) = (connection.request(), connection.reply());

@@ -20,8 +20,11 @@
 //! | a connection's last word, for another MAC address | any worker, by compare-and-swap on the word that it saw | all workers |
 //!
 //! Expiry needs no sweep: a state word holds its expiry time, and an expired slot is free. The locks
-//! are only tried. They are in the process's own memory, and a slot that is being filled counts as
+//! are only tried. A start and a hot restart begin without any, and a slot that is being filled counts as
 //! free, so a crash leaves neither a lock nor half an entry.
+//!
+//! For service flows, the tc programs read and write TCP entries like a worker. A change to the layout, the
+//! hash or the order of stores has to be made in `dataplane/xdp/conntrack.h` too.
 //!
 //! Ordering: a writer marks the slot as filling before the first word, and as alive after the last.
 //! A reader loads the state before and after, and discards what it read if the version has changed.
@@ -37,7 +40,7 @@ use dataplane::sync::{AtomicU64, Ordering, fence};
 use dataplane::time::Tick;
 
 use crate::packet::address::Socket;
-use crate::tables::locks::Locks;
+use crate::tables::locks::{self, Locks};
 
 mod affinity;
 mod connection;
@@ -47,6 +50,7 @@ mod hint;
 mod import;
 mod index;
 mod insert;
+mod kernel;
 #[cfg(all(test, loom))]
 mod loom_tests;
 pub(crate) mod probe;
@@ -64,7 +68,7 @@ pub use connection::{Connection, Lookup, Target};
 pub use ended::{Expired, LINGER};
 use hash::{Hash, Key, Kind};
 pub use hint::Hint;
-pub use import::{LAYOUT_2, OWNER_LINES};
+pub use import::{LAYOUT_2, with_trailer};
 pub use insert::Inserted;
 use state::State;
 pub use state::{Event, IdleTimeout, Phase};
@@ -83,7 +87,8 @@ const LINES: usize = 1 + WAYS + 1 + INDEX_LINES;
 /// caller.
 mod notes {
     pub(super) const SEED: usize = 0;
-    pub(super) const OWNER_LINES: usize = 1;
+    /// The number of lines after the buckets.
+    pub(super) const TRAILER_LINES: usize = 1;
 }
 
 /// A bucket, and a way in it.
@@ -183,8 +188,8 @@ pub struct Table {
     lines: SharedLines,
     buckets: usize,
     key: Key,
-    locks: Locks,
-    index_locks: Locks,
+    /// `None` if the locks are in `lines`.
+    private_locks: Option<SharedLines>,
     aborts: ended::AbortedBackends,
     tracked: tracked::TrackedAddresses,
 }
@@ -200,14 +205,16 @@ impl Table {
     }
 
     /// Adopts the table that is already on these lines. Only one process at a time may add connections, since locks
-    /// are not shared.
+    /// may be private.
     pub fn taken_over(lines: SharedLines) -> Self {
         let note = |index: usize| lines.notes().0[index].load(Ordering::Relaxed);
-        let owner_lines = usize::try_from(note(notes::OWNER_LINES)).unwrap_or(usize::MAX);
-        let buckets = lines.len().saturating_sub(owner_lines) / LINES;
-        let (locks, index_locks) = (Locks::new(buckets), Locks::new(buckets * INDEX_LINES));
+        let trailer_lines = usize::try_from(note(notes::TRAILER_LINES)).unwrap_or(usize::MAX);
+        let buckets = lines.len().saturating_sub(trailer_lines) / LINES;
+        let lock_lines = locks::lines_for(buckets * (1 + INDEX_LINES));
+        let has_locks = trailer_lines >= import::OWNER_LINES + lock_lines;
+        let private_locks = (!has_locks).then(|| SharedLines::heap(lock_lines));
         let (key, (aborts, tracked)) = (Key::new(note(notes::SEED)), Default::default());
-        Self { lines, buckets, key, locks, index_locks, aborts, tracked }
+        Self { lines, buckets, key, private_locks, aborts, tracked }
     }
 
     /// Backs the table with huge pages: see [`SharedLines::collapse`].
@@ -270,6 +277,19 @@ impl Table {
     /// The number of slots.
     pub fn capacity(&self) -> usize {
         self.buckets * WAYS
+    }
+
+    /// The locks of the buckets, and after them those of the index lines.
+    #[inline(always)]
+    fn locks(&self) -> Locks<'_> {
+        Locks(
+            self.private_locks.as_deref().unwrap_or_else(|| &self.lines[self.first_lock_line()..]),
+        )
+    }
+
+    #[inline(always)]
+    const fn first_lock_line(&self) -> usize {
+        self.buckets * LINES + import::OWNER_LINES
     }
 
     #[inline(always)]

@@ -267,7 +267,7 @@ const fn starts_with_short_timeout(connection: &Connection) -> bool {
 /// Half-closed TCP connections live as long as established ones. Closed ones live for the client's TIME-WAIT (RFC
 /// 9293, 3.4.2; 60 s in Linux).
 #[inline(always)]
-const fn lifetime(phase: Phase, connection: &Connection) -> u32 {
+pub(super) const fn lifetime(phase: Phase, connection: &Connection) -> u32 {
     match phase {
         Phase::Open | Phase::ClientDone | Phase::BackendDone => connection.idle.seconds(),
         _ if connection.protocol == protocol::TCP => 60,

@@ -64,6 +64,14 @@ impl TrackedAddresses {
         }
     }
 
+    pub(super) fn copy_addresses(&self, from: &Self) {
+        let expiries = self.until.iter().chain([&self.local_return_paths_until]);
+        for (to, from) in expiries.zip(from.until.iter().chain([&from.local_return_paths_until])) {
+            to.store(from.load(Relaxed), Relaxed);
+        }
+        self.generation.store(from.generation.load(Acquire), Release);
+    }
+
     pub(super) fn set_complete(&self) {
         self.is_complete.store(true, Release);
     }

@@ -35,7 +35,7 @@ impl Table {
 
     /// The binary logarithm of the number of buckets in a group.
     #[inline(always)]
-    fn group_shift(&self) -> u32 {
+    pub(super) fn group_shift(&self) -> u32 {
         let excess_bits = self.buckets >> (self.lines.summary().len() * LINE_BITS).ilog2();
         usize::BITS - excess_bits.leading_zeros()
     }

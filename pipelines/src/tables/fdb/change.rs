@@ -7,6 +7,7 @@ use dataplane::sync::Ordering;
 use super::bucket::{self, Slot, Value};
 use super::moves::{self, MoveDecision};
 use super::{Key, Learned, Table};
+use crate::tables::locks::Locks;
 
 impl Table {
     #[cold]
@@ -100,7 +101,9 @@ impl Table {
     fn insert(&self, key: Key, seen_value: Value, limit: u32) -> Learned {
         let hash = self.view().hash(key);
         let (first, second) = (self.view().primary_index(hash), self.view().secondary_index(hash));
-        let Some(_locked) = self.locks.try_both(first, second) else { return Learned::Busy };
+        let Some(_locked) = Locks(&self.locks).try_both(first, second) else {
+            return Learned::Busy;
+        };
         let (primary, secondary) = (&self.lines[first], &self.lines[second]);
 
         let key_slot = bucket::find(primary, key).or_else(|| bucket::find(secondary, key));

@@ -67,7 +67,7 @@ mod loom_tests;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-use crate::tables::locks::Locks;
+use crate::tables::locks;
 use bucket::{Slot, Value};
 use counts::Counts;
 pub use counts::{COUNTS, count_lines_for};
@@ -250,7 +250,7 @@ const MAX_LINES: usize = 1 << 28;
 pub struct Table {
     lines: SharedLines,
     seed: [u64; 2],
-    locks: Locks,
+    locks: SharedLines,
     counts: Counts,
     moves: Moves,
 }
@@ -296,7 +296,7 @@ impl Table {
             return Err(BadSize { lines: lines.len() });
         }
         let [first, second, ..] = lines.notes().0.each_ref().map(|n| n.load(Ordering::Relaxed));
-        let locks = Locks::new(lines.len());
+        let locks = SharedLines::heap(locks::lines_for(lines.len()));
         let (counts, moves) = (Counts::from_lines(counts), Moves::new());
         Ok(Self { lines, seed: [first, second], locks, counts, moves })
     }

@@ -5,6 +5,7 @@ use dataplane::sync::Arc;
 
 use super::bucket::{self, EMPTY, FREED, Slot, Value, WAYS};
 use super::{Row, Table};
+use crate::tables::locks::Locks;
 
 /// Removed slots that wait for their grace period. Start one (`Publication::advance`) after the sweep that returned
 /// them, and recycle them when it is over. Dropping this value leaks the slots.
@@ -78,7 +79,7 @@ impl Sweeper {
         if !bucket::slots(line).any(|slot| is_dead(&slot)) {
             return;
         }
-        let Some(_locked) = self.table.locks.try_one(self.cursor) else { return };
+        let Some(_locked) = Locks(&self.table.locks).try_one(self.cursor) else { return };
         for (way, slot) in bucket::slots(line).enumerate().filter(|(_, slot)| is_dead(slot)) {
             slot.retire();
             // The table's size is limited so that slots have numbers in 32 bits.
@@ -90,7 +91,7 @@ impl Sweeper {
     /// become [`EMPTY`] again. The lock keeps the bucket from filling meanwhile.
     fn free(&self, bucket: usize, way: usize) {
         let line = &self.table.lines[bucket];
-        let guard = self.table.locks.try_one(bucket);
+        let guard = Locks(&self.table.locks).try_one(bucket);
         let was_never_full = guard.is_some() && !bucket::was_ever_full(line);
         Slot::at(line, way).mark_free(if was_never_full { EMPTY } else { FREED });
     }

@@ -1,11 +1,12 @@
 //! The test bench with the real tc programs in front of it (`BPF_PROG_TEST_RUN`).
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use dataplane::flows::{DeviceId, Entry, Hook, Programs};
-use pipelines::context::state::WorkerState;
+use netdev::netlink::Netlink;
+use netdev::netns::{self, Netns};
+use pipelines::context::state::{Balancing, WorkerState};
 use pipelines::offload::{Device, Devices, Installer, Prober, Scope, Sweeper};
 use pipelines::tables::conntrack;
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::prelude::*;
 
@@ -23,6 +24,8 @@ pub(super) struct Offloaded {
     pub(super) bench: Bench,
     pub(super) programs: Programs,
     sweeper: Sweeper,
+    /// The sweeper's counters.
+    counters: Arc<Balancing>,
     hooks: [Hook; 2],
 }
 
@@ -45,15 +48,25 @@ impl Offloaded {
         let vxlan = (!tables.peers.is_empty()).then_some((UNDERLAY, DeviceId::private(68)));
         let devices = Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(device).collect());
         let devices = Arc::new(devices.with_checksum_validation(programs.validates_checksums()));
-        let sweeper = start(&mut bench, &programs, devices);
-        let mut offloaded = Self { bench, programs, sweeper, hooks };
+        let counters = Arc::default();
+        let sweeper = start(&mut bench, &programs, devices, &counters);
+        let mut offloaded = Self { bench, programs, sweeper, counters, hooks };
         offloaded.revalidate();
         offloaded
     }
 
     /// The frame as the kernel forwards it; `None` on a miss.
     pub(super) fn run(&self, port: u16, frame: &[u8]) -> Option<Vec<u8>> {
-        self.programs.test_run(self.hooks[usize::from(port)], frame).unwrap()
+        if let Some(services) = self.sweeper.service_table() {
+            // Conntrack counts whole seconds. The kernel's coarse clock lags by some milliseconds.
+            let now = u64::from(self.bench.now().tick().0) * Nanos::SECOND.0 + Nanos::SECOND.0 / 20;
+            let clock = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap();
+            services.set_time(Nanos(now), clock.into());
+        }
+        match self.sweeper.service_table() {
+            Some(_) => self.programs.test_run_on(Hook::Veth, u32::from(port) + 1, frame).unwrap(),
+            None => self.programs.test_run(self.hooks[usize::from(port)], frame).unwrap(),
+        }
     }
 
     /// Gives a frame to the kernel, and on a miss to the pipeline. Returns whether it was a hit.
@@ -90,14 +103,15 @@ impl Offloaded {
         let now = self.bench.now().tick();
         let WorkerState { connections, flows, .. } = self.bench.switch().state();
         let copies = [connections, flows].map(|old| {
-            let seed = old.memory().notes().0[0].load(Relaxed);
+            let seed = old.seed();
             let lines = SharedLines::create("restarted", conntrack::LAYOUT, old.lines()).unwrap();
             let new = conntrack::Table::new(lines, seed);
             assert_eq!(new.import(old, &Some, now), 0);
             Arc::new(new)
         });
         self.bench.switch().set_conntrack(copies);
-        self.sweeper = start(&mut self.bench, &self.programs, Arc::clone(self.sweeper.devices()));
+        let devices = Arc::clone(self.sweeper.devices());
+        self.sweeper = start(&mut self.bench, &self.programs, devices, &self.counters);
         self.revalidate();
     }
 
@@ -109,6 +123,30 @@ impl Offloaded {
         self.sweeper.set_conntrack(tables);
     }
 
+    /// A switch with service flows, and conntrack tables for this many connections. Only veths have such flows, so port 1 is a second device,
+    /// in a new network namespace that this thread enters.
+    pub(super) fn tracking(bench: Bench, capacity: usize) -> Self {
+        netns::isolated(Netns::current).unwrap().unwrap().enter().unwrap();
+        Netlink::open().unwrap().add_veth("near", "far", 1, None).unwrap();
+        let mut offloaded = Self::new(bench);
+        let tables = [67, 257].map(|seed| shareable_table(capacity, seed));
+        let services = offloaded.programs.start_tracking(tables[0].file().unwrap()).unwrap();
+        offloaded.bench.switch().set_conntrack(tables.clone());
+        offloaded.sweeper.set_conntrack(tables);
+        offloaded.sweeper.set_service_table(services);
+        offloaded.change_device(|device| device.id = DeviceId::private(2));
+        offloaded
+    }
+
+    pub(super) fn connections(&mut self) -> Arc<conntrack::Table> {
+        Arc::clone(&self.bench.switch().state().connections)
+    }
+
+    /// The NAT entries that the worker and the tc programs have created, as of the last sweep.
+    pub(super) fn created_entries(&mut self) -> u64 {
+        self.bench.switch().state().balancing.begun.read() + self.counters.begun.read()
+    }
+
     /// Simulates a kernel whose tc programs cannot validate partial checksums.
     pub(super) fn disable_checksum_validation(&mut self) {
         self.sweeper.set_devices(Arc::new(Devices::new(self.sweeper.devices().rows().to_vec())));
@@ -117,9 +155,13 @@ impl Offloaded {
 
     /// Enables or disables offload on port 1, as removing or setting a rate limit does.
     pub(super) fn set_offload_enabled(&mut self, is_open: bool) {
+        self.change_device(|device| device.is_open = is_open);
+    }
+
+    fn change_device(&mut self, change: impl FnOnce(&mut Device)) {
         self.sweeper.replay(&Scope::ALL, &self.bench.tables(), self.bench.now());
         let mut rows = self.sweeper.devices().rows().to_vec();
-        rows[1].is_open = is_open;
+        change(&mut rows[1]);
         let devices =
             Devices::new(rows).with_checksum_validation(self.programs.validates_checksums());
         let devices = Arc::new(devices);
@@ -163,16 +205,30 @@ impl Offloaded {
     }
 }
 
+pub(super) fn shareable_table(capacity: usize, seed: u64) -> Arc<conntrack::Table> {
+    let lines =
+        SharedLines::create_array(None, conntrack::LAYOUT, conntrack::with_trailer(capacity));
+    let table = conntrack::Table::with_owners(lines.unwrap(), seed);
+    assert!(table.is_shareable() && table.capacity() == capacity);
+    Arc::new(table)
+}
+
 /// Enables flow offload in the worker, and returns the sweeper that expires and revalidates its flows.
-fn start(bench: &mut Bench, programs: &Programs, devices: Arc<Devices>) -> Sweeper {
+fn start(
+    bench: &mut Bench,
+    programs: &Programs,
+    devices: Arc<Devices>,
+    counters: &Arc<Balancing>,
+) -> Sweeper {
     let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
     let mut prober = || Prober::new(pools.remove(0));
     let mut installer = Installer::new(Arc::clone(programs.table()), prober());
     installer.set_devices(Arc::clone(&devices));
     *bench.switch().installer() = Some(Box::new(installer));
     let WorkerState { connections, flows, fdb, .. } = bench.switch().state();
-    let (connections, flows) = (Arc::clone(connections), Arc::clone(flows));
-    let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(fdb)) };
+    let (connections, flows, balancing) =
+        (Arc::clone(connections), Arc::clone(flows), Arc::clone(counters));
+    let state = WorkerState { connections, flows, balancing, ..WorkerState::new(Arc::clone(fdb)) };
     let mut sweeper = Sweeper::new(Arc::clone(programs.table()), prober(), state);
     sweeper.set_devices(devices);
     sweeper.restore_connections(&bench.tables(), bench.now());

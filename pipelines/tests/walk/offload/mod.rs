@@ -6,6 +6,7 @@ mod idle;
 mod parents;
 mod scope;
 mod sequences;
+mod services;
 mod tunnels;
 
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,11 +1,12 @@
 //! Two switches get the same random sequence of connections, changes, pauses and restarts, and only one has offload.
 //! Every packet must have the same outcome in both, and their conntrack tables must be equal.
 
+use dataplane::flows::DeviceId;
 use etherparse::LinkSlice;
 use pipelines::tables::conntrack::{Table, lines_for};
 use proptest::prelude::*;
 
-use super::differential::{Change, changes};
+use super::differential::{Change, changes, replicas};
 use super::harness::Offloaded;
 use super::{SWEEP_INTERVAL, segment};
 use crate::cache::{connections, hits};
@@ -29,6 +30,8 @@ enum Step {
     Restart,
     /// Whether offload is enabled on port 1. Without it, the port's packets take the fast path and the flow cache.
     Open(bool),
+    /// Retires the flows of single connections that arrive at ports 0 and 1, as selected, so that service flows take their packets.
+    Evict([bool; 2]),
 }
 
 struct SwitchPair {
@@ -38,15 +41,48 @@ struct SwitchPair {
     /// For each connection, the last packet that has reached its server, and the server's port.
     requests: [Option<(u16, Vec<u8>)>; CONNECTIONS],
     hits: usize,
+    /// The SYNs to the service that the kernel has forwarded.
+    syn_hits: usize,
 }
 
 #[test]
 fn offload_changes_neither_packets_nor_conntrack() {
-    let (offloaded, plain) = (Offloaded::new(bench()), bench());
+    let mut pair = compare(Offloaded::new(bench(add_routing)), bench(add_routing), steps());
+    let counts =
+        [pair.offloaded.bench.switch().fast_path_packets(), hits(&mut pair.offloaded.bench)];
+    assert!(counts.iter().all(|count| *count > 100), "fast path and cache: {counts:?}");
+}
+
+#[test]
+fn service_flows_change_neither_packets_nor_conntrack() {
+    // Most changes prevent service flows, so they are rarer here. A restart would load the programs again.
+    let steps = prop_oneof![
+        40 => steps().prop_filter("a restart", |step| !matches!(step, Step::Restart)),
+        400 => packets(),
+        40 => [prop::bool::weighted(0.8); 2].prop_map(Step::Evict),
+        3 => Just(Step::Change(Change::Reset)),
+        2 => replicas().prop_map(Step::Change),
+    ];
+    // Without the last two connections, the client's second port clashes with no direct connection.
+    let steps =
+        steps.prop_filter("a clash", |step| !matches!(step, Step::Packet { connection: 6.., .. }));
+    let with_service = || bench(|tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
+    let offloaded = Offloaded::tracking(with_service(), 1 << 14);
+    let SwitchPair { syn_hits, .. } = compare(offloaded, with_service(), steps);
+    assert!(syn_hits > 30, "only {syn_hits} SYNs were offloaded");
+}
+
+fn compare(offloaded: Offloaded, plain: Bench, steps: impl Strategy<Value = Step>) -> SwitchPair {
     let initial_tables = [offloaded.bench.tables(), plain.tables()];
-    let mut pair =
-        SwitchPair { offloaded, plain, initial_tables, requests: Default::default(), hits: 0 };
-    let history: Vec<_> = samples(steps()).take(STEPS).collect();
+    let mut pair = SwitchPair {
+        offloaded,
+        plain,
+        initial_tables,
+        requests: Default::default(),
+        hits: 0,
+        syn_hits: 0,
+    };
+    let history: Vec<_> = samples(steps).take(STEPS).collect();
     for (number, step) in history.iter().enumerate() {
         if let Err(difference) = pair.apply_step(*step) {
             let steps = recent_steps(&history[..=number]);
@@ -54,16 +90,14 @@ fn offload_changes_neither_packets_nor_conntrack() {
         }
     }
     assert!(pair.hits > STEPS / 8, "only {} packets were offloaded", pair.hits);
-    let counts =
-        [pair.offloaded.bench.switch().fast_path_packets(), hits(&mut pair.offloaded.bench)];
-    assert!(counts.iter().all(|count| *count > 100), "fast path and cache: {counts:?}");
+    pair
 }
 
 /// A test switch whose conntrack tables are large enough that ended entries are not overwritten, since a restart changes which ones would
 /// be.
-fn bench() -> Bench {
+fn bench(change: fn(&mut Tables)) -> Bench {
     let table = |seed| Arc::new(Table::new(SharedLines::heap(lines_for(1 << 14)), seed));
-    let mut bench = Bench::with(add_routing);
+    let mut bench = Bench::with(change);
     bench.switch().set_conntrack([table(67), table(257)]);
     bench
 }
@@ -77,7 +111,10 @@ impl SwitchPair {
                     (true, Some((server, request))) => (*server, reply(request, flags)),
                     (true, None) => return Ok(()),
                 };
-                let mut outcome = self.send(port, frame, class)?;
+                let (earlier_hits, mut outcome) = (self.hits, self.send(port, frame, class)?);
+                if (connection & 3, is_reply, flags) == (1, false, SYN) {
+                    self.syn_hits += self.hits - earlier_hits;
+                }
                 // A packet that returns to the client is a reset or an ICMP error.
                 if !is_reply && let Some((server @ 1.., frame, _)) = outcome.out.pop() {
                     self.requests[connection] = Some((server, frame));
@@ -104,6 +141,20 @@ impl SwitchPair {
                     remaining -= interval;
                     if remaining.is_zero() {
                         break;
+                    }
+                }
+            }
+            Step::Evict(ports) => {
+                self.offloaded.sweep_after(Duration::ZERO);
+                for entry in self
+                    .offloaded
+                    .programs
+                    .table()
+                    .entries()
+                    .filter(|entry| !entry.is_service_flow())
+                {
+                    if ports[usize::from(entry.decision().matched.device != DeviceId::private(1))] {
+                        entry.retire();
                     }
                 }
             }
@@ -173,16 +224,19 @@ pub(super) fn reply(request: &[u8], flags: u8) -> Vec<u8> {
     segment(macs, [(from, server), (to, client)], flags, 7)
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn packets() -> impl Strategy<Value = Step> {
     let flags = prop_oneof![12 => Just(ACK), 2 => Just(SYN), 1 => Just(FIN | ACK), 1 => Just(RST)];
     let class = prop_oneof![15 => Just(0), 1 => Just(0x10), 1 => Just(0xb8)];
-    let packet = (0..CONNECTIONS, any::<bool>(), flags, class).prop_map(
+    (0..CONNECTIONS, any::<bool>(), flags, class).prop_map(
         |(connection, is_reply, flags, class)| Step::Packet { connection, is_reply, flags, class },
-    );
+    )
+}
+
+fn steps() -> impl Strategy<Value = Step> {
     let milliseconds =
         prop_oneof![8 => 1..1_000_u64, 2 => 1_000..40_000_u64, 1 => 40_000..200_000_u64];
     prop_oneof![
-        200 => packet,
+        200 => packets(),
         2 => changes().prop_map(Step::Change),
         4 => milliseconds.prop_map(|time| Step::Pause(Duration::from_millis(time))),
         1 => Just(Step::Restart),

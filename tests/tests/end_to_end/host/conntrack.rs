@@ -83,6 +83,71 @@ fn restart_with_idle_connections() -> HostSetup {
 }
 
 #[test]
+fn connections_that_the_kernel_opens_keep_their_backend_through_an_upgrade_and_a_crash() {
+    let mut setup = HostSetup::start(plan("", &["b", "c"], ""));
+    for (backend, name) in [("b", 1), ("c", 2)] {
+        let listener = setup.netns(backend).listen(("::", ECHO_PORT));
+        // Sends its name, and keeps the connections that send a byte, to answer each further one.
+        let serve = move |mut client: TcpStream| {
+            if client.write_all(&[name]).is_ok() && client.read_exact(&mut [0]).is_ok() {
+                thread::spawn(move || {
+                    while client.write_all(&[name]).and(client.read_exact(&mut [0])).is_ok() {}
+                });
+            }
+        };
+        thread::spawn(move || listener.incoming().flatten().for_each(serve));
+    }
+    let read_name = |stream: &mut TcpStream| {
+        let mut name = [0];
+        stream.read_exact(&mut name).map(|()| name[0]).unwrap()
+    };
+    let connect = || {
+        let mut stream = TcpStream::connect_timeout(&paths()[0].1, TIMEOUT).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        (read_name(&mut stream), stream)
+    };
+    let ask = |(name, stream): &mut (u8, TcpStream)| {
+        stream.write_all(b"?").unwrap();
+        assert_eq!(read_name(stream), *name);
+    };
+    let mut kept = Vec::new();
+    let mut open_until_offloaded = |setup: &HostSetup| {
+        let open = |count, keep: bool| {
+            let keep = |mut connection| keep.then(|| (ask(&mut connection), connection).1);
+            setup
+                .netns("a")
+                .run(|| Vec::from_iter((0..count).filter_map(|_| keep(connect()))))
+                .unwrap()
+        };
+        kept.extend(open(8, true));
+        open(4096, false);
+        wait_until("new connections need no worker", || {
+            let before = setup.bed.total("workers", "packets");
+            open(200, false);
+            setup.bed.total("workers", "packets") - before < 20
+        });
+        kept.extend(open(16, true));
+        kept.iter_mut().for_each(ask);
+    };
+    open_until_offloaded(&setup);
+    let entries = |path| fs::read_dir(path).unwrap().count();
+    assert_eq!(entries(PINNED_TABLES), 1);
+    setup.bed.upgrade(&[]).unwrap();
+    open_until_offloaded(&setup);
+    setup.bed.stop(Exit::Killed);
+    // The tc programs go on without the daemon, whatever else is lost.
+    let socket = setup.netns("a").bind_udp(("0.0.0.0", 0));
+    (1..2_000).for_each(|port| drop(socket.send_to(b"x", (paths()[0].1.ip(), port))));
+    let mut without_daemon = setup.netns("a").run(connect).unwrap();
+    ask(&mut without_daemon);
+    kept.push(without_daemon);
+    assert_eq!(BTreeSet::from_iter(kept.iter().map(|(name, _)| *name)), [1, 2].into());
+    // With this backend, Maglev would move a third of the connections.
+    setup.bed.launch_with(plan("", &["a", "b", "c"], ID_SHIFTING_CONFIG));
+    kept.iter_mut().for_each(ask);
+}
+
+#[test]
 fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
     const ACL: &str = "acl = [\"allow any to 10.200.1.2\"]";
     let mut setup = HostSetup::start(plan(ACL, &["c"], ""));

@@ -62,7 +62,7 @@ mod full {
             ipvlan;
         linux_6_12_virtio(Linux6_12, Virtio, Two):
             service_added, parent, restarts, ipv6_published_af_xdp, bond_active_backup, esp_in_udp,
-            offload, overlay_offload;
+            offload, overlay_offload, service_flows;
 
         linux_6_1_igb(Linux6_1, Igb, Two):
             overlay, parent, restarts, jumbo_parent, vlan_parent, queue_count_changes, parent_offload,
@@ -71,6 +71,6 @@ mod full {
             service_added, overlay_udp, parent_af_xdp, restarts, ipv6_published_af_xdp, bond_active_backup,
             published, ipv6_published, jumbo_published, jumbo_af_xdp_refused, bond_published,
             bridge_published, bridge_two_ports, esp_in_udp, offload, overlay_offload,
-            ipv6_overlay_offload;
+            ipv6_overlay_offload, service_flows;
     }
 }

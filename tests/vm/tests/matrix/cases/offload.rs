@@ -37,6 +37,21 @@ pub(crate) fn offload(guest: &Guest) {
     heddle.stop();
 }
 
+/// The verifier accepts the programs that track connections, and they open connections without a worker.
+pub(crate) fn service_flows(guest: &Guest) {
+    let (_lan, client) = (Lan::new(guest).up(), guest.namespace("client"));
+    guest.host().run("ip netns add client");
+    let heddle = Heddle::start(guest, CONFIGURATION);
+    client.wait_for_ping("fd00:9::2".parse().unwrap(), 1500);
+    for _ in 0..21 {
+        client.run(&format!("vm-agent exchange 10.0.9.200:{} 200 1", echo::PORT));
+    }
+    for vip in ["10.0.9.200", "fd00:9::200"] {
+        heddle.wait_for_offload(20, || client.check_tcp(vip.parse().unwrap(), echo::PORT));
+    }
+    heddle.stop();
+}
+
 pub(crate) fn parent_offload(guest: &Guest) {
     let lan = Lan::with_peer_in_guest(guest).up();
     let configuration = tagged_parent(&lan).replace(r#""tap""#, r#""veth""#);

@@ -1,0 +1,54 @@
+//! The only value of a BPF array, mapped into the process.
+#![allow(unsafe_code)]
+
+use std::ops::Deref;
+use std::os::fd::BorrowedFd;
+use std::ptr::{self, NonNull};
+use std::{fmt, io};
+
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+
+/// # Safety
+/// The type must consist of atomic integers, so that any bytes are valid and the kernel may change them at any time.
+pub(super) unsafe trait Atomics: Sync {}
+
+pub(super) struct Mapping<T: Atomics>(NonNull<T>);
+
+// SAFETY: the mapping consists of atomics, and belongs to no thread.
+unsafe impl<T: Atomics> Send for Mapping<T> {}
+// SAFETY: as above.
+unsafe impl<T: Atomics> Sync for Mapping<T> {}
+
+impl<T: Atomics> Mapping<T> {
+    pub(super) fn new(array: BorrowedFd<'_>) -> io::Result<Self> {
+        let (bytes, protection) = (size_of::<T>(), ProtFlags::READ | ProtFlags::WRITE);
+        // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing. The kernel
+        // refuses one that is longer than the array.
+        let start =
+            unsafe { mmap(ptr::null_mut(), bytes, protection, MapFlags::SHARED, array, 0) }?;
+        Ok(Self(NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?))
+    }
+}
+
+impl<T: Atomics> Deref for Mapping<T> {
+    type Target = T;
+
+    #[inline]
+    fn deref(&self) -> &T {
+        // SAFETY: the mapping is page-aligned, has the size of `T` and lives as long as `self`.
+        unsafe { self.0.as_ref() }
+    }
+}
+
+impl<T: Atomics> Drop for Mapping<T> {
+    fn drop(&mut self) {
+        // SAFETY: `new` has mapped the range, and references into it borrow from `self`.
+        let _ = unsafe { munmap(self.0.as_ptr().cast(), size_of::<T>()) };
+    }
+}
+
+impl<T: Atomics> fmt::Debug for Mapping<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

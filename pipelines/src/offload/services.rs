@@ -1,0 +1,244 @@
+//! Derives [service flows](dataplane::flows::ServiceFlow) from the flows that workers have installed for single TCP connections, so
+//! that the client's next connections need no worker.
+//!
+//! A service flow repeats what the pipeline did for one connection, for every other client port. That is exact if the client's port
+//! matters only to the choice of a backend and to one entry of the NAT table. A change that can affect a service flow revokes it.
+
+use std::collections::{HashMap, HashSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::fence;
+
+use dataplane::flows::{Backends, Decision, Fields, ServiceFlow, ServiceTable, Table};
+use dataplane::ids::SegmentId;
+use dataplane::wire::protocol::TCP;
+
+use super::devices::Devices;
+use super::flags::TRACKED;
+use super::probe::Prober;
+use crate::context::state::WorkerState;
+use crate::nat::published::RELAY_MAC;
+use crate::packet::address::Socket;
+use crate::stateful::{self, AddressPair};
+use crate::tables::Tables;
+use crate::tables::conntrack::{Connection, IdleTimeout, Lookup, Target};
+use crate::tables::maps::Neighbor;
+use crate::tables::services::{Balance, Listener, Service, Services};
+
+/// Installs service flows. It is part of the [`Sweeper`](super::Sweeper).
+#[derive(Default)]
+pub(super) struct ServiceFlows {
+    /// `None` until the tc programs can use the NAT table.
+    pub(super) shared: Option<ServiceTable>,
+    /// The number of connections that a worker has handled although a service flow might have.
+    pub(super) missed_connections: u64,
+    /// One of those connections since the last sweep, for each flow that they need.
+    samples: HashMap<Decision, Fields>,
+    /// The service and the port of each Maglev table in the kernel.
+    rings: [Option<(Arc<Service>, u16)>; ServiceTable::RINGS],
+}
+
+/// What a sweep has for deriving flows.
+pub(super) struct Context<'a> {
+    pub(super) table: &'a Table,
+    pub(super) devices: &'a Devices,
+    pub(super) tables: &'a Tables,
+    pub(super) prober: &'a mut Prober,
+    pub(super) state: &'a mut WorkerState,
+}
+
+/// The decisions for both directions of a connection whose client port no stage but NAT reads.
+struct Sample<'t> {
+    request: Decision,
+    reply: Decision,
+    segment: SegmentId,
+    services: &'t Services,
+}
+
+impl ServiceFlows {
+    /// Notes a new flow, if it has the requests of a TCP connection to a service or a backend.
+    pub(super) fn note(&mut self, tables: &Tables, devices: &Devices, decision: Decision) {
+        let Decision { matched, .. } = decision;
+        if matched.protocol != TCP || !matched.has_ports() {
+            return;
+        }
+        let listener = Listener { protocol: TCP, socket: matched.sockets()[1].into() };
+        if network_of(tables, devices, &matched).is_some_and(|(_, services)| {
+            services.find(listener).is_some() || services.has_backend(listener)
+        }) {
+            self.missed_connections += 1;
+            if self.shared.is_some() {
+                self.samples.insert(without_client_port(decision, 0), matched);
+            }
+        }
+    }
+
+    /// Installs the service flows of the connections that were noted since the last call.
+    pub(super) fn install(&mut self, mut context: Context<'_>) {
+        let samples = std::mem::take(&mut self.samples);
+        if samples.is_empty() || context.table.is_observed() {
+            return;
+        }
+        let generation = context.state.connections.tracking_generation();
+        let mut excluded_segments = HashSet::new();
+        for fields in samples.into_values() {
+            let Some(sample) = context.sample(fields) else { continue };
+            if excluded_segments.insert(sample.segment) {
+                let ports = (0..=u16::MAX).filter(|port| context.is_backend_port(&sample, *port));
+                ports
+                    .for_each(|port| self.shared.iter().for_each(|table| table.exclude_port(port)));
+            }
+            self.install_sample(&context, &sample);
+        }
+        // A worker that records a return path revokes the flows that it sees, which may not include these.
+        fence(SeqCst);
+        if context.state.connections.tracking_generation() != generation {
+            context.table.retire_service_flows();
+        }
+    }
+
+    fn install_sample(&mut self, context: &Context<'_>, sample: &Sample<'_>) -> Option<()> {
+        let Sample { request, reply, segment, services } = *sample;
+        let flows = [without_client_port(request, 0), without_client_port(reply, 1)];
+        // A peer tracks the connections of its own clients.
+        if request.matched.tunnel().is_some() {
+            (!request.translates() && !reply.translates()).then_some(())?;
+            return flows.iter().try_for_each(|flow| context.insert(flow, ServiceFlow::Stateless));
+        }
+        let ([client, service], [source, backend]) =
+            (request.matched.sockets(), request.result.sockets());
+        let balanced = services.find(Listener { protocol: TCP, socket: service.into() });
+        let (station, idle) = match balanced {
+            Some(balanced) => {
+                (balanced.backend_at(backend.into())?.station, balanced.settings().idle)
+            }
+            None => (request.matched.stations()[1], IdleTimeout::of(TCP)),
+        };
+        // The entry that a worker would create for this connection now.
+        let entry = Connection {
+            segment,
+            protocol: TCP,
+            client: client.into(),
+            source: client.port(),
+            service: service.into(),
+            backend: backend.into(),
+            station,
+            idle,
+        };
+        let WorkerState { connections, tick, .. } = &*context.state;
+        let way = Target::ToService(entry.service);
+        let lookup = Lookup { segment, protocol: TCP, client: entry.client, way };
+        let is_typical = source == client
+            && connections.find(&lookup, *tick)?.connection == entry
+            && context.tables.admits(Neighbor { segment, address: entry.client.address })
+            && balanced.map_or(entry.is_direct(), |balanced| balanced.accepts_new(&entry));
+        is_typical.then_some(())?;
+        let backends = match balanced {
+            Some(balanced) => self.backends(context.table, balanced, &entry)?,
+            None => Backends::One(backend),
+        };
+        self.shared.as_ref()?.set_conntrack(connections.kernel_parameters(&entry));
+        // The reply's flows come first, so that they are ready for the first SYN-ACK.
+        let kinds = [(backend, backends), (service, Backends::One(backend))];
+        for (flow, (selector, backends)) in flows.iter().zip(kinds).rev() {
+            context
+                .insert(flow, ServiceFlow::Tracked { selector, last_word: entry.last_word() })?;
+            context.insert(flow, ServiceFlow::Lookup { segment, backends })?;
+        }
+        Some(())
+    }
+
+    /// How the tc programs choose among a service's backends. `None` if the choice depends on earlier connections, or if there is no
+    /// room for its Maglev table.
+    fn backends(
+        &mut self,
+        table: &Table,
+        service: &Arc<Service>,
+        sample: &Connection,
+    ) -> Option<Backends> {
+        let (settings, port) = (service.settings(), sample.service.port);
+        (settings.affinity.is_none() && settings.balance == Balance::Maglev).then_some(())?;
+        let Some(ring) = service.maglev() else {
+            return Some(Backends::One(sample.backend.into()));
+        };
+        let is_same = |user: &Option<(Arc<Service>, u16)>| {
+            user.as_ref().is_some_and(|user| Arc::ptr_eq(&user.0, service) && user.1 == port)
+        };
+        if let Some(number) = self.rings.iter().position(is_same) {
+            return Some(Backends::Ring(number));
+        }
+        (service.backends().len() <= ServiceTable::RING_BACKENDS).then_some(())?;
+        let used: HashSet<_> = table.entries().filter_map(|entry| entry.ring()).collect();
+        let number = (0..ServiceTable::RINGS).find(|number| !used.contains(number))?;
+        let sockets =
+            service.backends().iter().map(|backend| service.backend_socket(backend, port));
+        let selectors = sockets.map(|socket: Socket| table.selector(SocketAddr::from(socket)));
+        let owners = ring.owners().map(|owner| owner.to_le_bytes()[0]);
+        self.shared.as_ref()?.set_ring(number, selectors, owners);
+        self.rings[number] = Some((Arc::clone(service), port));
+        Some(Backends::Ring(number))
+    }
+}
+
+impl<'a> Context<'a> {
+    fn sample(&mut self, fields: Fields) -> Option<Sample<'a>> {
+        let Self { tables, devices, .. } = *self;
+        let request = self.prober.decide(self.state, tables, devices, fields)?;
+        let reply = self.prober.decide(self.state, tables, devices, request.result.reversed())?;
+        let (segment, services) = network_of(tables, devices, &fields)?;
+        let sample = Sample { request, reply, segment, services };
+        let [client, backend] = request.result.sockets();
+        let ports =
+            [devices.end(tables, &request.matched)?.0, devices.end(tables, &request.result)?.0];
+        let addresses = [client, backend].map(|socket| socket.ip().into());
+        let pair = AddressPair { ports, segment, protocol: TCP, addresses };
+        let gateway = tables.segment(segment)?.gateway.as_ref()?.mac;
+        let is_bridged = !request.decrements_ttl
+            && !reply.decrements_ttl
+            && request.result.stations().iter().all(|mac| ![gateway, RELAY_MAC].contains(mac));
+        let is_eligible = is_bridged
+            && request.matched.has_ports()
+            && reply.result.reversed() == request.matched.unmarked()
+            && !stateful::prevents_service_flows(self.state, tables, &pair)
+            && !self.is_backend_port(&sample, client.port());
+        is_eligible.then_some(sample)
+    }
+
+    /// Whether the NAT stage may take a packet from or to this port for a backend's.
+    fn is_backend_port(&self, sample: &Sample<'_>, port: u16) -> bool {
+        let filters = [sample.services.backend_ports(), self.state.connections.backend_ports()];
+        filters.iter().any(|filter| filter.may_contain(port))
+    }
+
+    /// Installs a service flow unless it exists. `None` if there is no room.
+    fn insert(&self, decision: &Decision, kind: ServiceFlow) -> Option<()> {
+        let from = self.devices.find(decision.matched.device)?.port;
+        if self.table.has_service_flow(&decision.matched, kind) {
+            return Some(());
+        }
+        let is_inserted =
+            self.devices.has_room(from) && self.table.insert_service_flow(decision, kind, TRACKED);
+        is_inserted.then(|| self.devices.take_slot(from))
+    }
+}
+
+/// The decision with a wildcard for the client's port, which is the first (source) or the second (destination).
+fn without_client_port(decision: Decision, client: usize) -> Decision {
+    decision.map(|fields| {
+        let mut ports = fields.sockets().map(|socket| socket.port());
+        ports[client] = 0;
+        fields.with_ports(ports)
+    })
+}
+
+/// The network in which a flow arrives, with its services. `None` for a flow from the host's kernel.
+fn network_of<'t>(
+    tables: &'t Tables,
+    devices: &Devices,
+    fields: &Fields,
+) -> Option<(SegmentId, &'t Services)> {
+    let (port, segment) = devices.end(tables, fields)?;
+    let services = tables.segment(segment)?.services.as_deref()?;
+    (!tables.port(port).bars.is_host_port()).then_some((segment, services))
+}

@@ -1,0 +1,63 @@
+//! What the tc programs need to use a table in a BPF array: see `dataplane/xdp/conntrack.h`.
+
+use dataplane::flows::ServiceTable;
+use dataplane::shm::SharedLines;
+use dataplane::time::Tick;
+use zerocopy::IntoBytes;
+
+use super::state::{State, lifetime};
+use super::{Connection, Event, Phase, Table};
+
+/// The flag of a phase whose timeout is the connection's idle timeout.
+const ESTABLISHED: u8 = 0x80;
+
+#[derive(IntoBytes)]
+#[repr(C)]
+struct Parameters {
+    buckets: u64,
+    first_bucket_word: u64,
+    first_lock_word: u64,
+    first_used_word: u64,
+    group_shift: u64,
+    short_timeout: u64,
+    key: [u64; 6],
+    /// The next phase, by the current one, by whether the packet is a reply, and by its flags FIN, SYN and RST.
+    transitions: [[[u8; 8]; 2]; 16],
+}
+
+impl Table {
+    /// Whether the tc programs can use the table: it is a BPF array that holds its own locks.
+    #[cfg(not(loom))]
+    pub fn is_shareable(&self) -> bool {
+        self.private_locks.is_none() && self.lines.is_array()
+    }
+
+    /// The table's geometry and hash key, and the state machine for the protocol of `sample`.
+    pub(crate) fn kernel_parameters(
+        &self,
+        sample: &Connection,
+    ) -> [u64; ServiceTable::CONNTRACK_WORDS] {
+        let transition = |phase: usize, is_reply: usize, flags: u8| {
+            let state = State((phase as u64) << 32);
+            let next = match state.phase() {
+                Phase::Filling => state.opened(0, sample, Tick(0)),
+                _ => state.after(Event::of(flags, is_reply == 0), sample, Tick(0)),
+            };
+            next.phase() as u8 | if next.is_established() { ESTABLISHED } else { 0 }
+        };
+        let by_flags = |phase, is_reply| {
+            [0, 1, 2, 3, 4, 5, 6, 7].map(|flags| transition(phase, is_reply, flags))
+        };
+        let word_of_line = |line: usize| (SharedLines::HEADER_LINES + line) as u64 * 8;
+        zerocopy::transmute!(Parameters {
+            buckets: self.buckets as u64,
+            first_bucket_word: word_of_line(0),
+            first_lock_word: word_of_line(self.first_lock_line()),
+            first_used_word: SharedLines::SUMMARY_LINE as u64 * 8,
+            group_shift: self.group_shift().into(),
+            short_timeout: lifetime(Phase::Opening, sample).into(),
+            key: self.key.0,
+            transitions: std::array::from_fn(|phase| [by_flags(phase, 0), by_flags(phase, 1)]),
+        })
+    }
+}

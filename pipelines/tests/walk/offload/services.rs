@@ -1,0 +1,232 @@
+//! Service flows: the tc programs open and track connections in the workers' conntrack table.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use dataplane::flows::Entry;
+use pipelines::tables::conntrack::{Inserted, Lookup, Target};
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::services::Balance;
+
+use super::harness::{Offloaded, shareable_table};
+use super::sequences::reply;
+use super::{SWEEP_INTERVAL, with_backends};
+use crate::prelude::*;
+
+const REPLICAS: [(u8, u16); 2] = [(1, 1), (2, 3)];
+
+/// A small table overflows and reuses its slots. The pauses let some entries expire, and keep others.
+#[test]
+fn tc_programs_write_the_same_bytes_to_conntrack_as_a_worker() {
+    for (vip, capacity) in [(VIPS[0], 256), (VIPS[1], 4096)] {
+        let bench = || Bench::with(|tables| set_services(tables, [service(vip, TCP, &REPLICAS)]));
+        let (mut offloaded, mut plain) = (Offloaded::tracking(bench(), capacity), bench());
+        plain.switch().set_conntrack([67, 257].map(|seed| shareable_table(capacity, seed)));
+        let mut hits = 0;
+        for number in 0..6_000_u16 {
+            let flags = if number % 7 == 6 { RST } else { SYN };
+            let frame = request_to(vip, 32_768 + number.wrapping_mul(40_503) % 521, flags);
+            let expected = plain.send(0, &frame);
+            match offloaded.run(0, &frame) {
+                Some(sent) => {
+                    assert_eq!(sent, expected.out[0].1, "packet {number}");
+                    hits += 1;
+                }
+                None => assert_eq!(offloaded.bench.send(0, &frame), expected, "packet {number}"),
+            }
+            if number % 20 == 0 {
+                offloaded.sweep_after(Duration::from_secs(4));
+                plain.wait(Duration::from_secs(4));
+            }
+        }
+        assert!(hits > 2_000, "only {hits} packets were offloaded");
+        assert!(words(&mut offloaded.bench) == words(&mut plain));
+        offloaded.sweep_after(Duration::ZERO);
+        assert_eq!(offloaded.created_entries(), plain.switch().state().balancing.begun.read());
+    }
+}
+
+#[test]
+fn a_full_table_keeps_every_entry_when_it_moves_to_an_array() {
+    let mut bench = with_backends(&REPLICAS);
+    bench.switch().set_conntrack([67, 257].map(|seed| shareable_table(256, seed)));
+    (40_000..42_000).for_each(|port| drop(bench.send(0, &request(port, SYN))));
+    let (now, full) = (bench.now().tick(), Arc::clone(&bench.switch().state().connections));
+    let copy = shareable_table(256, full.seed());
+    copy.copy_slots(&full, now);
+    assert_eq!(full.iter(now).count(), 256);
+    for (entry @ Connection { segment, protocol, client, .. }, _) in full.iter(now) {
+        for way in [Target::ToService(entry.service), Target::FromBackend(entry.backend)] {
+            let found = copy.find(&Lookup { segment, protocol, client, way }, now);
+            assert_eq!(found.map(|found| found.connection), Some(entry));
+        }
+    }
+}
+
+#[test]
+fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
+    let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
+    let (flows, [syn, ack, fin, rst]) =
+        (offloaded.flows(), [SYN, ACK, FIN | ACK, RST].map(|flags| request(50_000, flags)));
+    let translated = offloaded.run(0, &syn).unwrap();
+    let steps = [
+        (1, reply(&translated, SYN), Phase::Answered),
+        (0, ack.clone(), Phase::Open),
+        (0, rst, Phase::ClientGone),
+        (0, ack, Phase::Open),
+        (0, fin, Phase::ClientDone),
+        (1, reply(&translated, FIN | ACK), Phase::Closing),
+        (0, syn, Phase::Opening),
+    ];
+    for (port, frame, expected) in steps {
+        assert!(offloaded.send(port, &frame), "before {expected:?}");
+        assert_eq!(entry(&mut offloaded, 50_000).unwrap().1, expected);
+    }
+    assert_eq!(offloaded.flows(), flows);
+}
+
+#[test]
+fn a_tuple_that_is_taken_at_the_backend_is_left_to_a_worker() {
+    let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
+    let ends = [(ip_of(0, false), 50_000), (ip_of(1, false), 8080)];
+    offloaded.send(0, &segment([mac(0), mac(1)], ends, Some(SYN), 0));
+    assert!(!offloaded.send(0, &request(50_000, SYN)));
+    assert_ne!(entry(&mut offloaded, 50_000).unwrap().0.source, 50_000);
+}
+
+#[test]
+fn concurrent_insertions_by_the_kernel_and_a_worker_create_each_entry_once() {
+    let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
+    let (sample, _) = entry(&mut offloaded, 40_000).unwrap();
+    let (now, table) = (offloaded.bench.now().tick(), offloaded.connections());
+    let (before, ports) = (table.iter(now).count(), 50_000..52_000);
+    let current_port = std::sync::atomic::AtomicU16::new(ports.start);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while let port @ ..52_000 = current_port.load(Relaxed) {
+                let client = Socket { port, ..sample.client };
+                let inserted = table.insert(&Connection { client, source: port, ..sample }, now);
+                assert!(!matches!(inserted, Inserted::New(entry) if entry.source != port));
+            }
+        });
+        for port in ports.clone() {
+            let frame = request(port, SYN);
+            current_port.store(port, Relaxed);
+            // A miss, for a bucket that was locked, would make later packets wait for a worker.
+            while !offloaded.send(0, &frame) && entry(&mut offloaded, port).is_none() {}
+        }
+        current_port.store(ports.end, Relaxed);
+    });
+    assert_eq!(table.iter(now).count(), before + ports.len());
+}
+
+#[test]
+fn changes_that_affect_new_connections_revoke_service_flows() {
+    let changes: [fn(&mut Tables); 5] = [
+        |tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 0), (2, 1)])]),
+        |tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 1), (2, 1)])]),
+        |tables| set_acl(tables, 1, &[ANY]),
+        |tables| tables.set_mtu(1, 1280),
+        |tables| {
+            let client = Neighbor { segment: SECURED, address: ip_of(0, false).into() };
+            tables.crowding = Arc::new(vec![client]);
+        },
+    ];
+    let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
+    let initial = offloaded.bench.tables();
+    for (change, port) in changes.into_iter().zip(50_000..) {
+        assert!(offloaded.send(0, &request(port, SYN)));
+        offloaded.change(change);
+        assert!(!offloaded.send(0, &request(port + 100, SYN)), "change {port}");
+        offloaded.change(|tables| *tables = (*initial).clone());
+        offloaded.send(0, &request(port + 200, SYN));
+        offloaded.sweep_after(SWEEP_INTERVAL);
+    }
+}
+
+#[test]
+fn affinity_least_connections_and_acls_get_no_service_flows() {
+    let with_settings = |settings| {
+        let (listener, plain) = service(VIPS[0], TCP, &REPLICAS);
+        let service = Arc::new(Service::new(plain.backends().to_vec(), settings));
+        Bench::with(|tables| set_services(tables, [(listener, service)]))
+    };
+    let mut with_acl = with_backends(&REPLICAS);
+    with_acl.change(|tables| set_acl(tables, 0, &[ANY]));
+    for bench in [
+        with_settings(Settings { affinity: Some(IdleTimeout::TCP), ..Settings::of(TCP) }),
+        with_settings(Settings { balance: Balance::LeastConnections, ..Settings::of(TCP) }),
+        with_acl,
+    ] {
+        let offloaded = with_service_flows(bench);
+        assert!(offloaded.flows() > 0);
+        assert!(!offloaded.programs.table().entries().any(|entry| entry.is_service_flow()));
+    }
+}
+
+#[test]
+fn a_trace_sees_new_connections() {
+    let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
+    let (producer, _events) = RingBuffer::new(67);
+    // This selects no packet of the connection from which the flows would be derived again.
+    let filter = Filter { l4_port: Some(50_001), ..Filter::ANY };
+    offloaded.bench.switch().follow(Some(Tracer::new(filter, producer)));
+    offloaded.send(0, &request(50_000, SYN));
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    assert!(!offloaded.send(0, &request(50_001, SYN)));
+    offloaded.bench.switch().follow(None);
+    offloaded.send(0, &request(50_002, SYN));
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    assert!(offloaded.send(0, &request(50_003, SYN)));
+}
+
+#[test]
+fn a_backend_answers_a_peers_client_without_a_worker_except_at_a_backends_port() {
+    let mut bench = Bench::with(overlay_over_v4);
+    bench.change(|tables| set_services(tables, [service(VIPS[0], TCP, &[(0, 1)])]));
+    let mut offloaded = Offloaded::tracking(bench, 256);
+    let request = |port| {
+        let ends = [(ip_of(70, false), port), (ip_of(0, false), 8080)];
+        segment([mac(70), mac(0)], ends, Some(SYN), 0)
+    };
+    offloaded.bench.receive(&vxlan_from(PEERS[0], &request(40_000)));
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    assert_eq!(offloaded.programs.table().entries().filter(Entry::is_service_flow).count(), 2);
+    let syn_ack = reply(&request(50_000), SYN);
+    assert_eq!(offloaded.run(0, &syn_ack), Some(syn_ack));
+    assert_eq!(offloaded.run(0, &reply(&request(8080), SYN)), None);
+}
+
+/// A switch whose client has connected to each backend.
+fn with_service_flows(bench: Bench) -> Offloaded {
+    let mut offloaded = Offloaded::tracking(bench, 1 << 14);
+    for port in (40_000..40_016).flat_map(|port| [port; 2]) {
+        offloaded.send(0, &request(port, SYN));
+    }
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    offloaded
+}
+
+fn request(port: u16, flags: u8) -> Vec<u8> {
+    request_to(VIPS[0], port, flags)
+}
+
+fn request_to(vip: &str, port: u16, flags: u8) -> Vec<u8> {
+    let ends = [(ip_of(0, vip.contains(':')), port), (ip(vip), 80)];
+    segment([mac(0), GATEWAY], ends, Some(flags), 0)
+}
+
+/// The entry of the client's connection from this port to the service.
+fn entry(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
+    let client = Socket { address: ip_of(0, false).into(), port };
+    let way = Target::ToService(Socket { address: ip(VIPS[0]).into(), port: 80 });
+    let lookup = Lookup { segment: SECURED, protocol: TCP, client, way };
+    let (table, now) = (offloaded.connections(), offloaded.bench.now().tick());
+    table.find(&lookup, now).map(|found| (found.connection, found.phase()))
+}
+
+/// The whole memory of the NAT table.
+fn words(bench: &mut Bench) -> Vec<u64> {
+    let memory = bench.switch().state().connections.memory();
+    let lines = memory.summary().iter().chain(memory.iter());
+    lines.flat_map(|line| &line.0).map(|word| word.load(Relaxed)).collect()
+}
