@@ -8,6 +8,7 @@ mod pacing;
 mod spoofing;
 
 use std::path::Path;
+use std::{panic, thread};
 
 #[doc(hidden)]
 pub use crate::released::run::*;
@@ -64,12 +65,25 @@ impl From<RunError> for Failure {
 
 /// File descriptors needed in addition to those of the ports, including some for API clients.
 const BASE_OPEN_FILES: usize = 64;
+/// As for the main thread of a process.
+const CONTROL_STACK_BYTES: usize = 8 << 20;
 
 /// Runs the switch with the configuration at `path` until it is stopped. `take_over` is the handoff
 /// protocol version of the old process in a hot restart.
 /// Fails if the daemon cannot start, or a worker thread has exited.
 pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
     privileges::harden_process();
+    // The control thread enters containers' namespaces, which the main thread must not: see `Netns::within`. It keeps its priority:
+    // nice values do not count between cgroups or sessions, and a real-time policy would let a long plan starve a worker.
+    thread::scope(|scope| {
+        let control = thread::Builder::new().stack_size(CONTROL_STACK_BYTES);
+        let control = control.spawn_scoped(scope, || run_control_thread(path, take_over));
+        let control = control.map_err(|e| RunError::System("starting the control thread", e))?;
+        control.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
+    })
+}
+
+fn run_control_thread(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
     let mut old_process = take_over.map(OldProcess::meet).transpose()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| RunError::System("starting the control thread", e))?;

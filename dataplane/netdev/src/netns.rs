@@ -5,7 +5,7 @@ use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::panic;
+use std::panic::{self, AssertUnwindSafe};
 use std::path::{Path, PathBuf};
 use std::thread;
 
@@ -13,7 +13,10 @@ use rustix::fs::{FlockOperation, flock, fstat, fstatfs, stat};
 use rustix::mount::{
     MountPropagationFlags, UnmountFlags, mount_bind, mount_bind_recursive, mount_change, unmount,
 };
-use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
+use rustix::process::getpid;
+use rustix::thread::{
+    LinkNameSpaceType, UnshareFlags, gettid, move_into_link_name_space, unshare_unsafe,
+};
 use thiserror::Error;
 
 use crate::netlink::{self, Netlink};
@@ -147,6 +150,20 @@ impl Netns {
         })
     }
 
+    /// Like [`Netns::run`], but the calling thread enters the namespace and returns from it. On a busy host, waiting for
+    /// another thread takes milliseconds.
+    ///
+    /// The main thread still uses a new one: `/proc/self/net` and `ip netns pids` take its namespace for that of the process.
+    pub fn within<R: Send>(&self, work: impl FnOnce() -> R + Send) -> Result<R, Error> {
+        let home = (gettid() != getpid()).then(Self::current).and_then(Result::ok);
+        // Entering it now shows that the thread is allowed to return.
+        let Some(home) = home.filter(|home| home.enter().is_ok()) else { return self.run(work) };
+        self.enter()?;
+        let result = panic::catch_unwind(AssertUnwindSafe(work));
+        home.enter().expect("the thread must not continue in another network namespace");
+        Ok(result.unwrap_or_else(|payload| panic::resume_unwind(payload)))
+    }
+
     /// Moves the calling thread into the namespace permanently.
     ///
     /// # Errors
@@ -161,7 +178,7 @@ impl Netns {
     /// # Errors
     /// As [`Netns::run`]; [`Error::Loopback`].
     pub fn set_loopback_up(&self) -> Result<(), Error> {
-        self.run(|| Netlink::open()?.set_up(LOOPBACK_INDEX))?
+        self.within(|| Netlink::open()?.set_up(LOOPBACK_INDEX))?
             .map_err(|source| Error::Loopback { path: self.path.clone(), source })
     }
 }
@@ -250,6 +267,20 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let error = Netns::open(file.path()).unwrap_err();
         assert!(error.is_gone() && !error.is_not_found(), "a file without a namespace");
+    }
+
+    #[test]
+    fn thread_returns_from_a_namespace_also_after_a_panic() {
+        let (home, other) = (TempNetns::new(), TempNetns::new());
+        let current = || (thread::current().id(), identity_of(THREAD_NS_PATH).unwrap());
+        let check = || {
+            let (id, before) = current();
+            assert_eq!(other.netns.within(current).unwrap(), (id, other.netns.identity().unwrap()));
+            assert_eq!(current().1, before);
+            assert!(panic::catch_unwind(|| other.netns.within(|| panic!("expected"))).is_err());
+            assert_eq!(current().1, before);
+        };
+        home.netns.run(check).unwrap();
     }
 
     #[test]

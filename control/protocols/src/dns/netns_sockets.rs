@@ -47,7 +47,7 @@ impl NetnsSockets {
     /// Sets the namespace's `lo` up and opens the sockets. Needs the control thread's privileges.
     pub(super) fn open(netns: &Netns) -> Result<Self, OpenError> {
         netns.set_loopback_up()?;
-        Ok(netns.run(|| {
+        Ok(netns.within(|| {
             Self::open_with_redirect(netns).or_else(|cause| Self::open_on_port_53(&cause))
         })??)
     }

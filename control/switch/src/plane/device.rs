@@ -92,7 +92,7 @@ const TX_QUEUE_LEN: u32 = 4096;
 const CARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) fn reconfigure(netns: &Netns, config: &DeviceConfig) -> Result<(), DeviceError> {
-    netns.run(|| {
+    netns.within(|| {
         let mut netlink = Netlink::open()?;
         let link = find_link(&mut netlink, &config.name)?;
         configure(&mut netlink, &link, config)
@@ -141,7 +141,7 @@ pub(super) fn find_previous(
 
 /// Opens an rtnetlink socket in a namespace. Any thread can use it.
 pub(super) fn connect(netns: &Netns) -> Result<Netlink, DeviceError> {
-    Ok(netns.run(Netlink::open)??)
+    Ok(netns.within(Netlink::open)??)
 }
 
 pub(super) fn delete_links(

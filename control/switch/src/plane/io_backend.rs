@@ -216,7 +216,7 @@ fn packet_queues(
     let is_receiver = matches!(frames, Frames::All | Frames::ForOthers);
     let filter = is_receiver.then(|| offload_filter(request)).flatten();
     let sockets =
-        request.netns.run(|| socket::open_filtered(request.link.index, &options, filter))??;
+        request.netns.within(|| socket::open_filtered(request.link.index, &options, filter))??;
     Ok(sockets.into_iter().map(|socket| Queue::new(request.port, socket)).collect())
 }
 

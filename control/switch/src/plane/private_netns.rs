@@ -119,9 +119,9 @@ impl PortResources {
         })
     }
 
-    /// An rtnetlink socket in the private namespace. It is cached, because opening one requires spawning a thread.
+    /// An rtnetlink socket in the private namespace.
     pub(super) fn netlink(&self) -> Result<RefMut<'_, Netlink>, PortResourcesError> {
-        let open = || Ok(RefCell::new(self.netns()?.run(Netlink::open)??));
+        let open = || Ok(RefCell::new(self.netns()?.within(Netlink::open)??));
         Ok(get_or_try_init(&self.netlink, open)?.borrow_mut())
     }
 

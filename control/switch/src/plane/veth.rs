@@ -237,7 +237,7 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
         let extra = enabled.map(|feature| &*feature.name).filter(|name| !is_allowed(name));
         ethtool::set_features(name, &Vec::from_iter(extra.map(|name| (name, false))))
     };
-    Ok(netns.run(restrict)??)
+    Ok(netns.within(restrict)??)
 }
 
 /// BIG TCP is off by default, because its size limit belongs to the device: Linux has none per route or socket, and a tc

@@ -17,7 +17,7 @@ pub(super) fn ensure_veth(resources: &PortResources, programs: &Programs) -> boo
 
 fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(), AttachError> {
     let (name, netns) = (resources.offload().transit_name(), resources.netns()?);
-    let (mut host, mut private) = (Netlink::open()?, netns.run(Netlink::open)??);
+    let (mut host, mut private) = (Netlink::open()?, netns.within(Netlink::open)??);
     let (outer_link, inner_link) = (host.link(&name)?, private.link(&name)?);
     if outer_link.is_none() || inner_link.is_none() {
         outer_link.map(|link| host.delete(link.index)).transpose()?;
@@ -34,7 +34,7 @@ fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(),
         }
         Ok::<_, AttachError>(index)
     };
-    let inner = netns.run(|| start_end(&mut private, Hook::TransitInner))??;
+    let inner = netns.within(|| start_end(&mut private, Hook::TransitInner))??;
     programs.table().set_transit([inner, start_end(&mut host, Hook::TransitOuter)?]);
     Ok(())
 }

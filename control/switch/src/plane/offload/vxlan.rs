@@ -40,7 +40,8 @@ pub(super) fn is_needed(model: &Model) -> bool {
 /// Whether the heddle instance with this `host.netns` has a VXLAN device on a UDP port, whether or
 /// not it is running.
 pub fn has_vxlan_device(netns: &str, port: u16) -> bool {
-    let find = || Netns::open(netns).ok()?.run(|| Netlink::open()?.link(&name(port))).ok()?.ok()?;
+    let find =
+        || Netns::open(netns).ok()?.within(|| Netlink::open()?.link(&name(port))).ok()?.ok()?;
     find().is_some()
 }
 
@@ -67,7 +68,7 @@ pub(super) fn attach(
     programs: &Programs,
     local: SocketAddr,
 ) -> Result<Option<DeviceId>, AttachError> {
-    let mut netlink = resources.netns()?.run(Netlink::open)??;
+    let mut netlink = resources.netns()?.within(Netlink::open)??;
     let links = netlink.link(&name(local.port()))?.zip(netlink.link(MISS_TAP_NAME)?);
     let Some((device, miss_tap)) = links else { return Ok(None) };
     programs.table().set_underlay(local, miss_tap.index);
@@ -89,7 +90,7 @@ impl SlowPathDrops {
         resources: &PortResources,
         counters: Arc<PortCounters>,
     ) -> Result<Self, AttachError> {
-        let mut netlink = resources.netns()?.run(Netlink::open)??;
+        let mut netlink = resources.netns()?.within(Netlink::open)??;
         Ok(Self { last_total: netlink.transmit_drops(MISS_TAP_NAME)?, netlink, counters })
     }
 

@@ -82,7 +82,7 @@ impl DeviceCheck<'_> {
             return None;
         }
         let netns = self.spec.socket_netns(&self.plane.resources).ok()?;
-        match netns.run(|| Netlink::open()?.link_at(link.index)).ok()?.ok()? {
+        match netns.within(|| Netlink::open()?.link_at(link.index)).ok()?.ok()? {
             None => Some("its device was deleted"),
             Some(new_link) if host_device.is_some_and(|device| device.name() != new_link.name) => {
                 Some("its device was renamed")
