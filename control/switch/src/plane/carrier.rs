@@ -15,7 +15,14 @@ pub(super) fn raise(resources: &PortResources, ports: &[&Port]) {
     for port in ports {
         set_carrier(resources, port);
     }
-    for port in ports.iter().filter(|port| port.served().is_some()) {
+    // A new device is down until the container engine has moved it.
+    let is_down = |port: &Port| {
+        matches!(
+            (&port.spec, &port.device),
+            (PortSpec::Engine(_), Device::Driven { adopted: false, .. })
+        )
+    };
+    for port in ports.iter().filter(|port| port.served().is_some() && !is_down(port)) {
         port.spec.in_container(port.name(), &device::wait_until_running);
     }
     for port in ports {

@@ -74,8 +74,13 @@ impl DeviceKind for EngineDevice {
 impl EngineDevice {
     /// Deletes the device, and returns as soon as it is gone. The kernel acknowledges a deletion only about 20 ms later, after
     /// `rcu_barrier` (`netdev_run_todo` in Linux's `net/core/dev.c`), so a separate thread waits for the acknowledgement.
-    pub(super) fn remove(&self) -> Result<(), DeviceError> {
-        let Some((netns, link)) = self.locate_device()? else { return Ok(()) };
+    pub(super) fn remove(&self, resources: &PortResources) -> Result<(), DeviceError> {
+        // Deleting heddle's end of a veth deletes both, and needs no search.
+        let near =
+            self.veth_io.and_then(|_| veth::find_heddle_end(resources, &self.config).ok()?);
+        let near = near.and_then(|near| Some((self.socket_netns(resources).ok()?, near)));
+        let device = if near.is_some() { near } else { self.locate_device()? };
+        let Some((netns, link)) = device else { return Ok(()) };
         let (mut netlink, mut deleter) = (connect(&netns)?, connect(&netns)?);
         let index = link.index;
         if let Ok(deletion) = thread::Builder::new().spawn(move || deleter.delete(index)) {

@@ -165,7 +165,7 @@ impl Ports {
         };
         port.release_queues(plane, "the port was removed")?;
         if let PortSpec::Engine(device) = &port.spec
-            && let Err(error) = device.remove()
+            && let Err(error) = device.remove(&plane.resources)
         {
             tracing::warn!(port = port.name(), %error, "cannot remove the device");
         }
