@@ -216,13 +216,18 @@ impl Host {
                 && (&old.bridged, old.firewall) == (&setup.bridged, setup.firewall)
                 && self.networks.devices == networks.devices
         });
-        let mut old_forwards = self.networks.forwards.iter();
-        let only_unpublishes = is_same_link
+        let only_ports_change = is_same_link
             && self.setup.as_ref().is_some_and(|old| {
                 (&old.redirected, &old.exempt) == (&setup.redirected, &setup.exempt)
-            })
-            && networks.forwards.iter().all(|new| old_forwards.any(|old| old == new));
-        if !only_unpublishes {
+            });
+        let (old, new) = (&self.networks.forwards, &networks.forwards);
+        let only_withdraws = only_ports_change && surplus(old, new).is_some();
+        let is_tcp = |port: &&Forward| port.publication.protocol == TCP;
+        let only_adds_tcp =
+            only_ports_change && surplus(new, old).is_some_and(|added| added.iter().all(is_tcp));
+        // A new TCP port outdates no conntrack entry, and a pass occupies a core for over 10 ms.
+        let needs_no_pass = only_adds_tcp && !self.stale.rules && self.verify_kernel();
+        if !only_withdraws {
             self.finish_background_pass();
         }
         if self.setup.as_ref().is_some_and(|old| old.firewall != setup.firewall) {
@@ -232,6 +237,9 @@ impl Host {
         self.firewalls.set_access(Access::of(&setup, &networks), &networks);
         self.setup = Some(setup);
         self.replace_networks(networks);
+        if needs_no_pass && self.stale.rules {
+            self.stale.rules = !self.was_only_commit();
+        }
         if !is_same_link {
             self.configure_link();
         }
@@ -406,6 +414,13 @@ impl Host {
         }
         result.ok()
     }
+}
+
+/// The ports that `all` has beyond `part`; `None` if it lacks one of those. Both lists have the same order.
+fn surplus<'f>(all: &'f [Forward], part: &[Forward]) -> Option<Vec<&'f Forward>> {
+    let mut part = part.iter().peekable();
+    let surplus = all.iter().filter(|port| part.next_if_eq(port).is_none()).collect();
+    part.peek().is_none().then_some(surplus)
 }
 
 /// The pause after a maintenance pass of this duration.

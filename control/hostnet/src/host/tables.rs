@@ -28,6 +28,17 @@ impl Host {
         is_intact
     }
 
+    /// Whether heddle's last transaction is the only one since the tables were found [intact](Self::verify_kernel).
+    pub(super) fn was_only_commit(&mut self) -> bool {
+        let expected = self.nft_generation.and_then(|generation| generation.checked_add(1));
+        let current = self.nftables().and_then(Nftables::generation);
+        let was_only = current.is_ok_and(|current| Some(current) == expected);
+        if was_only {
+            self.nft_generation = expected;
+        }
+        was_only
+    }
+
     pub(super) fn configure_kernel(&mut self) {
         let result = self.try_configure_kernel();
         self.report("set up NAT and IP forwarding", result);
