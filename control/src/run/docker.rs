@@ -42,7 +42,7 @@ impl DockerTasks {
             let driver_socket = Socket::taken_over(Path::new(""), fd)?;
             let plugin = Plugin::open(&host.api, driver_socket, &host.state, Scope::Local);
             let plugin = plugin.map_err(|error| RunError::Docker(error.into()))?;
-            docker.tasks.spawn_local(plugin.with_engine(host.swarm.as_deref()).serve());
+            docker.tasks.spawn_local(plugin.in_daemon().with_engine(host.swarm.as_deref()).serve());
             docker.plugin_socket = Some(socket);
         }
         if let Some(engine) = &host.swarm {

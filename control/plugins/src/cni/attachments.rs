@@ -71,16 +71,23 @@ impl Attachments {
 
     /// Creates an endpoint, and fails unless the switch could open its device. On failure, the endpoint is removed again.
     pub(super) fn attach(&self, spec: &EndpointSpec<'_>) -> Result<Endpoint> {
-        // A stale endpoint may have this name, for example from before a reboot.
-        self.detach(spec.name)?;
-        let result = self.call(async |api| api.open_endpoint(spec).await);
+        // Services outlive an endpoint that an administrator has removed.
+        self.call(async |api| publish::remove(api, spec.name).await)?;
+        let result = self.call(async |api| match api.open_endpoint(spec).await {
+            // A stale endpoint may have this name, for example from before a reboot.
+            Err(client::Error::Rejected { status, .. }) if status.is_client_error() => {
+                remove(api, spec.name).await?;
+                api.open_endpoint(spec).await
+            }
+            result => result,
+        });
         let result = result.and_then(|opened| opened.map_err(|reason| Code::Heddle.error(reason)));
         result.inspect_err(|_| _ = self.detach(spec.name))
     }
 
     pub(super) fn publish(&self, network: &str, name: &str, ports: Vec<HostPort>) -> Result<()> {
         self.call(async |api| {
-            if !ports.is_empty() && publish::warn_if_ignored(api.network(network).await?, name) {
+            if ports.is_empty() || publish::warn_if_ignored(api.network(network).await?, name) {
                 return Ok(());
             }
             for (index, port) in ports.into_iter().enumerate() {
@@ -92,10 +99,7 @@ impl Attachments {
 
     /// Removes an endpoint and its services, if they exist.
     pub(super) fn detach(&self, name: &str) -> Result<()> {
-        self.call(async |api| {
-            publish::remove(api, name).await?;
-            api.delete_endpoint(name).await
-        })
+        self.call(async |api| remove(api, name).await)
     }
 
     /// Removes the endpoints with this name prefix whose namespaces are gone: runtimes send no teardown for containers lost in a reboot.
@@ -117,6 +121,11 @@ impl Attachments {
         };
         Err(Code::Heddle.error(message))
     }
+}
+
+async fn remove(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
+    publish::remove(api, endpoint).await?;
+    api.delete_endpoint(endpoint).await
 }
 
 /// Sets a network's subnets and gateways from IPAM addresses, unless they are configured. If `ips` is empty, the cluster allocates a subnet.

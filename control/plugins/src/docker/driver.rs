@@ -44,6 +44,7 @@ pub(super) struct Driver {
     pub(super) cleanup_needed: Notify,
     /// Whether the last wait for the daemon timed out.
     pub(super) daemon_is_down: Cell<bool>,
+    pub(super) is_in_daemon: Cell<bool>,
 }
 
 const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -87,6 +88,7 @@ impl Driver {
             ifnames: RefCell::default(),
             cleanup_needed: Notify::new(),
             daemon_is_down: Cell::new(false),
+            is_in_daemon: Cell::new(false),
         }
     }
 
@@ -225,7 +227,7 @@ impl Driver {
     pub(super) async fn api(&self) -> &AsyncClient {
         let start = Instant::now();
         loop {
-            let is_up = self.client.is_listening().await;
+            let is_up = self.is_in_daemon.get() || self.client.is_listening().await;
             if is_up || self.daemon_is_down.get() || start.elapsed() >= DAEMON_START_TIMEOUT {
                 self.daemon_is_down.set(!is_up);
                 return &self.client;

@@ -93,6 +93,13 @@ impl Plugin {
         self
     }
 
+    /// Declares that the plug-in runs inside the daemon, so that it does not probe the API's socket before each request.
+    #[must_use]
+    pub fn in_daemon(self) -> Self {
+        self.driver.is_in_daemon.set(true);
+        self
+    }
+
     /// Serves Docker until the future is dropped. It must run in a [`LocalSet`].
     pub async fn serve(self) {
         let Self { driver, socket } = self;
