@@ -19,10 +19,11 @@ pub struct Runtime {
 pub(crate) const DEBIAN_PLUGINS: &str = "/usr/lib/cni";
 
 impl Runtime {
-    /// Creates the directory, with a link to the binary under test.
+    /// Creates the directory, with a link to `heddle-cni` if that is beside the binary under test, or else to that binary.
     pub fn new() -> Self {
         let plugin_dir = tempfile::tempdir().unwrap();
-        symlink(heddle(), plugin_dir.path().join("heddle")).unwrap();
+        let plugin = Some(heddle().with_file_name("heddle-cni")).filter(|path| path.exists());
+        symlink(plugin.unwrap_or_else(heddle), plugin_dir.path().join("heddle")).unwrap();
         Self { plugin_dir }
     }
 
@@ -56,14 +57,14 @@ impl Runtime {
 
     /// Runs heddle as a netavark plug-in, which takes arguments in place of environment variables.
     pub fn run_with(&self, arguments: &[&str], input: &Value) -> Result<Value, Value> {
-        let mut process = Command::new(self.plugin_dir.path().join("heddle"));
+        let mut process = Command::new(heddle());
         run_plugin(process.args(arguments), input)
     }
 
     /// As [`Runtime::run_with`], but returns the result and the text of standard error.
     pub fn run_with_warnings(&self, arguments: &[&str], input: &Value) -> (Value, String) {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let mut process = Command::new(self.plugin_dir.path().join("heddle"));
+        let mut process = Command::new(heddle());
         let result =
             run_plugin(process.args(arguments).stderr(log.reopen().unwrap()), input).unwrap();
         (result, std::fs::read_to_string(log).unwrap())

@@ -27,6 +27,7 @@ mod trace;
 
 use std::env;
 use std::ffi::OsString;
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
@@ -48,13 +49,24 @@ pub fn main() -> ExitCode {
 /// Like [`main`], with the commit that `--version` prints after the version.
 pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
     // A CNI runtime runs heddle without arguments. That case skips clap, whose setup would delay each pod by 5 ms.
-    let is_cni = env::args_os().len() == 1 && env::var_os(cni::COMMAND).is_some();
-    let arguments = if is_cni {
-        Arguments { api: args::API_SOCKET.into(), command: Command::Cni }
-    } else {
-        parse_arguments(commit)
-    };
-    run(arguments).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
+    if env::args_os().len() == 1 && env::var_os(cni::COMMAND).is_some() {
+        return cni_main();
+    }
+    exit_code(run(parse_arguments(commit)))
+}
+
+/// Runs the CNI command in the environment, and returns its exit code.
+pub fn cni_main() -> ExitCode {
+    exit_code(run_cni(Path::new(args::API_SOCKET)))
+}
+
+fn exit_code(result: Result<(), Failure>) -> ExitCode {
+    result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
+}
+
+fn run_cni(api: &Path) -> Result<(), Failure> {
+    log::start();
+    print_reply(cni::run(api))
 }
 
 /// Parses the command line. On a usage error, exits the process with code 2.
@@ -115,10 +127,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             let scope = if swarm { Scope::Swarm } else { Scope::Local };
             Ok(docker::run(&arguments.api, &socket, &state, scope)?)
         }
-        Command::Cni => {
-            log::start();
-            print_reply(cni::run(&arguments.api))
-        }
+        Command::Cni => run_cni(&arguments.api),
         Command::Netavark(command) => {
             log::start();
             print_reply(cni::netavark::run(&arguments.api, &command))

@@ -14,6 +14,8 @@ use crate::run::cni;
 
 const POD_NETWORK: &str = "pods";
 const PLUGIN_PATH: &str = "/opt/cni/bin/heddle";
+/// Where cargo and the package install `heddle-cni`, relative to the directory of `heddle`.
+const PLUGIN_BINARIES: [&str; 2] = ["heddle-cni", "../lib/cni/heddle"];
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PodNetwork {
@@ -98,10 +100,13 @@ impl PodNetwork {
     }
 }
 
+/// Links to `heddle-cni`, which starts faster, or without that to this binary.
 fn link_binary(link: &Path) -> io::Result<()> {
-    let binary = env::current_exe()?;
+    let heddle = env::current_exe()?;
+    let find = |path| heddle.with_file_name(path).canonicalize().ok();
+    let binary = PLUGIN_BINARIES.into_iter().find_map(find).unwrap_or_else(|| heddle.clone());
     link.parent().map_or(Ok(()), fs::create_dir_all)?;
-    if link != binary && link.symlink_metadata().is_ok() {
+    if link != heddle && link.symlink_metadata().is_ok() {
         fs::remove_file(link)?;
     }
     symlink(binary, link)

@@ -104,7 +104,11 @@ impl<'a> PodNetwork<'a> {
             let api = cluster.api(node);
             json!({ "type": "heddle", "api": api, "driver": "overlay", "subnets": [POD_RANGE[0]] })
         });
-        Ok(Self { context, nodes: &cluster.hosts, plugin: context.options.heddle.clone(), configs })
+        // As `heddle setup` chooses it.
+        let (heddle, alone) =
+            (&context.options.heddle, context.options.heddle.with_file_name("heddle-cni"));
+        let plugin = if alone.exists() { alone } else { heddle.clone() };
+        Ok(Self { context, nodes: &cluster.hosts, plugin, configs })
     }
 
     fn with_kernel(context: &'a Comparison<'a>, nodes: &'a [Container]) -> Result<Self, Error> {
