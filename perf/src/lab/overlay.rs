@@ -8,7 +8,9 @@
 mod configuration;
 mod plan;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use dataplane::ids::Vni;
 use netdev::netns::Netns;
@@ -26,6 +28,9 @@ pub use super::underlay::Family;
 #[doc(hidden)]
 pub use crate::released::lab::overlay::*;
 pub use plan::{Encryption, HostKind, Plan, Settings};
+
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const KEY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The VNI of the overlay network.
 pub const VNI: Vni = Vni::new(4097).unwrap();
@@ -88,6 +93,7 @@ impl Topology {
         }
         if topology.plan.encryption == Some(Encryption::Agreed) {
             topology.exchange_fingerprints(heddle)?;
+            topology.wait_for_keys(lab, heddle)?;
         }
         lab.wait_until_running(DEVICE, topology.containers.iter().chain(&topology.cleartext))?;
         Ok(topology)
@@ -102,6 +108,27 @@ impl Topology {
         };
         self.fingerprints = self.nodes.iter().map(fingerprint).collect::<Result<_, Error>>()?;
         self.replan(self.plan.clone())
+    }
+
+    /// Waits until the hosts with containers have keys and SAs for each other. The reload that enables encryption is asynchronous: traffic before it
+    /// is sent in clear, and traffic between it and the key exchange is dropped.
+    fn wait_for_keys(&self, lab: &Lab, heddle: &Path) -> Result<(), Error> {
+        let members = BTreeSet::from_iter(&self.plan.places);
+        let peers = members.len().saturating_sub(1);
+        members.into_iter().map(|host| &self.nodes[*host]).try_for_each(|node| {
+            let count = |topic, table: &str, field: &str| {
+                let report = query::show_json(heddle, &node.api, topic)?;
+                let rows = report[table].as_array().into_iter().flatten();
+                Ok::<_, Error>(rows.filter(|row| !row[field].is_null()).count())
+            };
+            let mut has_keys = || {
+                Ok(count("keys", "peers", "cipher")? >= peers
+                    && count("sas", "sas", "spi")? >= 2 * peers)
+            };
+            lab.cancel()
+                .poll("the key exchange", KEY_POLL_INTERVAL, KEY_TIMEOUT, &mut has_keys)
+                .map(drop)
+        })
     }
 
     /// The topology's description.
