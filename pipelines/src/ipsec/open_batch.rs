@@ -4,6 +4,8 @@
 //! Inner checksums are verified although the ICV covers them. The ICV shows only that the peer sent these bytes, and
 //! the merged packet has a partial checksum, which would make a corrupt segment valid. The sum is taken while the
 //! payload is copied out of the first-level cache.
+//!
+//! Merging beyond 64 KiB, into BIG TCP packets, halves the number of ACKs but does not measurably raise throughput.
 
 use std::ops::ControlFlow::Break;
 

@@ -25,7 +25,8 @@ const MAX_SLICES: usize = 256;
 /// datagrams would then fit [`MAX_BATCH_BYTES`].
 const MAX_GSO_SEGMENTS: usize = 64;
 
-/// The maximum payload of one message: an IP packet's limit, less its headers.
+/// The maximum payload of one message: an IP packet's limit, less its headers. An encrypted GSO packet of 64 KiB needs two
+/// messages. Limiting the container's `gso_max_segs`, so that one suffices, changes throughput by less than 3 %.
 const MAX_BATCH_BYTES: usize = 65_000;
 
 /// A worker's transmit sockets. Each has its own source port, which gives entropy for ECMP and RSS.
