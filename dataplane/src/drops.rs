@@ -60,7 +60,7 @@ macro_rules! drop_reasons {
 }
 
 drop_reasons! { 0,
-    /// The reasons of the worker loop, in the order of their numbers.
+    /// The drop reasons of the worker loop, in the order of their numbers.
     OF_THE_LOOP,
     NO_MEMORY = "no_memory", "No packet memory was free for a copy or a segment: raise `host.memory`.";
     NO_QUEUE = "no_queue", "The egress port had just been removed.";

@@ -44,7 +44,7 @@ pub struct Change {
     /// The figure's key.
     #[serde(flatten)]
     pub key: Key,
-    /// The baseline, if the values are ratios to one.
+    /// The name of the baseline, if the values are ratios to a baseline.
     pub peer: Option<String>,
     /// The unit; `times` for ratios.
     pub unit: String,

@@ -160,7 +160,7 @@ fn message_counts(message: &Message<'_>) -> Counts {
 /// Packet payloads, grouped into the UDP GSO messages that will be sent.
 #[derive(Default)]
 struct SendPlan<'a> {
-    /// The messages, in the order in which they started.
+    /// The messages, in the order of their first datagrams.
     messages: ArrayVec<PlannedMessage, MESSAGES>,
     /// Slices of one or more payloads, each with the index of its message.
     slices: ArrayVec<(usize, &'a [u8]), MAX_SLICES>,

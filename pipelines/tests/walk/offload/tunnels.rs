@@ -20,7 +20,7 @@ fn tunnel_flow_has_its_peer_and_vni_and_keeps_the_inner_frame() {
 }
 
 #[test]
-fn encryption_a_removed_peer_and_a_new_vni_revoke_both_directions() {
+fn tunnel_flows_are_revoked_by_encryption_peer_removal_or_a_new_vni() {
     let changes: [fn(&mut Tables); 3] = [
         encrypt,
         |tables| *tables.ports.row_mut(TUNNELS[0].index()) = Default::default(),
