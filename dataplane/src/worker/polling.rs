@@ -9,8 +9,12 @@
 //! So a long yield suspends polling, and it stays suspended while the host has no idle time. Further long yields
 //! would not show that: in a cgroup with a high weight they are rare, although polling still delays the receiver.
 //!
-//! Beside CPU-bound threads, a 100 µs time slice (sched_setattr(2)) and a lower nice value made no measurable
-//! difference. `SCHED_FIFO` did no better than the service's `CPUWeight`, and could starve the host.
+//! Beside CPU-bound threads, a 100 µs time slice (sched_setattr(2)), pinning and `SCHED_FIFO` do not speed up round trips. Nice -20 gains
+//! up to 40 % there, but only within one cgroup, so not for the packaged service, and it costs 20 % of the HTTP requests on 32 connections,
+//! whose batches get smaller. `SCHED_BATCH` gains 10 to 25 % on those, but halves the round trips. `SCHED_FIFO` could starve the host.
+//!
+//! Omitting all reads of empty queues and the last poll before a sleep saves only 4 % of a worker's time per round trip.
+//! A timed sleep of 100 to 250 µs, to collect larger batches, gains nothing for HTTP on 32 connections.
 
 use std::time::Duration;
 
