@@ -38,7 +38,7 @@ const WORKLOADS: [&str; 13] = [
 ];
 
 /// The target: the maximum ratio of heddle's cycles per packet to VPP's.
-const TARGET_RATIO: f64 = 0.8;
+const TARGET_RATIO: f64 = 0.7;
 
 /// The number of packets that heddle and VPP each process in one repeat.
 const PACKETS: usize = 1 << 19;
